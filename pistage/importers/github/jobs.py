@@ -1,12 +1,21 @@
 """Converts the jobs of a GitHub Actions workflow to tasks, in dependency order.
 
 A task is built as a `Draft`, a dict with the keys of the generated file. `scope.step` is the draft being filled,
-which at this level is the task. What cannot be converted is recorded under the draft's key `todo`, usually by
-`conversion.attempt`. A "gate" is a task that does no work, and exists only so that others can depend on its condition.
+which at this level is the task. A "gate" is a task that does no work, so that others can depend on its condition.
 
-A "leg" holds the values of one matrix job. For the matrix `os: [windows-latest, ubuntu-latest]`, only the second job is
-kept. `contexts.legs` then has its leg, and `contexts.positions` is [1], its index on GitHub. `scope.jobs` has its index
-after conversion, 0. `scope.rows` has its values for the task, and `scope.rows.written()` gives the task's `matrix`.
+`with conversion.attempt(draft, ...)` catches a `NotConvertedError`, and records it under the draft's key `todo`. The
+code then continues after the block. `conversion.drop` and `conversion.change` only add a remark for the user.
+`conversion.has_idle_jobs` notes that a job was dropped for lack of an agent or an event, although it has work.
+
+Of the matrix `os: [windows-latest, ubuntu-latest]`, only the second matrix job is kept. Then:
+
+- `contexts.legs` has one "leg", which holds that job's values on GitHub.
+- `contexts.positions` is [1], the job's index on GitHub.
+- `scope.jobs` is [0], its index after conversion.
+- `scope.rows` has its values for the task, and `scope.rows.written()` gives the task's `matrix`.
+
+A `WorkflowCall` is one conversion of a called workflow. It starts with what the caller provides. The conversion adds
+`draft`, the new pipeline file, and `task`, the calling task with its parameters (`with`) and artifacts (`files`).
 
 A `JobCondition` says when a job runs. For a job with `needs: test`, where `test` in turn needs `build`:
 
@@ -139,7 +148,7 @@ class WorkflowJobs(Mutable):
             convert_if = partial(
                 condition_of, scope=scope, contexts=contexts, needs=direct, earlier=earlier, caller=start
             )
-            condition = convert_if("")  # the fallback if the job's `if` cannot be converted
+            condition = convert_if("")  # as if the job had no `if`: the fallback if its `if` cannot be converted
             with self.conversion.attempt(task, node.keys.get("if", node), "if"):
                 condition = convert_if(as_text(node.get("if")))
             is_call_needed = self.call and self.call.is_needed  # a job of the calling workflow needs this whole one
@@ -200,7 +209,9 @@ class WorkflowJobs(Mutable):
 
     def _sources(self, condition: JobCondition) -> list[str]:
         """Return the tasks whose artifacts a job can download, including those of a caller."""
-        return [*condition.earlier, *(one.job for one in self.uploads if one.job.startswith(OUTER))]
+        # In a called workflow, the caller's job `build` is named `caller.build`. `OUTER` is that prefix.
+        of_caller = [one.job for one in self.uploads if one.job.startswith(OUTER)]
+        return [*condition.earlier, *of_caller]
 
     def _call(
         self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
@@ -209,7 +220,8 @@ class WorkflowJobs(Mutable):
 
         The workflow is first converted once for all matrix jobs (`shared`), with its inputs as parameters. If that
         fails or leaves todos, the workflow is converted again for each matrix job (`separate`), with the job's values
-        inserted. The separate calls are used if `shared` failed, or if each of them has fewer todos than `shared`.
+        written into the file (`is_fixed`). The separate calls are used if `shared` failed, or if each of them has fewer
+        todos than `shared`.
         """
         if "todo" in scope.step:
             raise NotConvertedError("its workflow is converted only if its condition is: change that, and import again")
@@ -226,7 +238,6 @@ class WorkflowJobs(Mutable):
             shared = convert(matrix_scope, given, is_fixed=False)
         if shared is None or todos_in(shared.conversion):
             given.events = condition.events  # unlike the shared conversion, these allow only the calling job's events
-            # `is_fixed` writes the inputs whose values are known into the converted file, instead of as parameters.
             separate = [convert(replace(matrix_scope, jobs=[job]), given, is_fixed=True) for job in matrix_scope.jobs]
             if shared is None or max(map(_todo_count, separate)) < _todo_count(shared):
                 return self._add_separate_calls(name, separate, node, scope, condition, rows=matrix_scope.rows)
@@ -285,7 +296,8 @@ class WorkflowJobs(Mutable):
         self.conversion.called[name] = (call.draft, call.conversion)
         self.uploads += uploads_of(name, call, is_matrix=is_matrix)
         # If every called job has a condition, the whole call may be skipped, and later jobs must check for that.
-        # `if_green` lists what must hold for a job to run while no job has failed. "true" means no condition.
+        # `if_green` lists what must hold for a job to run while no job has failed. `both` joins that list with `and`,
+        # and gives "true" if there is no condition.
         if all(both(job.condition.if_green) != "true" for job in call.jobs.values()):
             condition = replace(condition, if_green=(*condition.if_green, f"{task_reference(name)}.state != 'skipped'"))
         made = converted_task(name, condition, may_fail=False, outputs=())
@@ -356,7 +368,8 @@ class WorkflowJobs(Mutable):
             task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
         self._set_tokens_and_secrets(task, node)
         # As on GitHub, the task gets a checkout only if a step asks for one. That step's conversion has set the key.
-        task["checkout"] = task["checkout"] if job.has_checkout else False
+        if not job.has_checkout:
+            task["checkout"] = False
         task["steps"] = task["steps"] or [{"run": "ls"}]  # a harmless placeholder if no step remains
         return None
 

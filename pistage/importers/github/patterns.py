@@ -1,7 +1,10 @@
 """Converts the branch, tag and path patterns of GitHub Actions to globs that match the same names.
 
-On GitHub, `?` and `+` repeat the preceding character, `**` can be a part of a name, and a pattern that matches a
-directory does not match its files.
+GitHub's patterns differ from Pistage's globs in three ways:
+
+- `?` makes the preceding character optional, and `+` repeats it. A glob can express neither.
+- `**` can be a part of a name, as in `v**`.
+- A pattern that matches a directory does not match its files, while a glob does.
 
 A glob may therefore match more than the original. Its exceptions are further globs, with the opposite sign, that take
 those names back. For example, `v[0-9]+` becomes `v[0-9]*`, followed by the exception `!v*[!0-9]*`.
@@ -40,9 +43,11 @@ def patterns_in(filters: MapNode, key: str, conversion: Conversion) -> list[str]
     if key == "paths":
         written = [moved for one in written for moved in _with_new_paths(one, conversion)]
     patterns: list[str] = []
+    # A group is a series of consecutive patterns with the same sign. Their order does not matter on GitHub.
     for is_excluded, group in groupby(written, lambda one: one.startswith("!")):
         sign, opposite_sign = ("!", "") if is_excluded else ("", "!")
-        found = [(one, _exceptions(one, key)) for text in group for one in _variants(text.removeprefix("!"))]
+        variants = [variant for text in group for variant in _variants(text.removeprefix("!"))]
+        found = [(variant, _exceptions(variant, key)) for variant in variants]
         # An exception would also override the patterns of earlier groups, so only the first group gets exceptions.
         is_first_group = not patterns
         for one, exceptions in sorted(found, key=_order_in_group):
@@ -109,6 +114,7 @@ def _variants(pattern: str) -> list[str]:
     """
     pattern = pattern.replace(f"{_DIGITS}*", "[0-9]*")  # the `*` matches further digits, so the `+` is redundant
     is_long = pattern.count("?") + len(re.findall(r"[^/]\*\*", pattern)) > _WILDCARDS_MAX
+    # Take out each use of `?` and `+` that can be converted. Any that remains cannot.
     without_supported = _OPTIONAL.sub("", pattern.replace(_DIGITS, "*").replace("\\+", ""))
     if is_long or re.search(r"[?+]", without_supported):
         raise NotConvertedError(f"the pattern '{shortened(pattern)}' matches different names in Pistage: rewrite it")
@@ -148,15 +154,22 @@ def _exceptions(pattern: str, key: str) -> Sequence[str] | None:
         # On GitHub, `docs/*` matches no files in subdirectories. The glob does, so it gets the exception `docs/*/*`.
         is_shallow = key == "paths" and pattern.endswith("*") and "**" not in pattern
         return [f"{pattern}/*"] if is_shallow else []
-    if re.search(r"\*|\[[^]]*[a-zA-Z]", pattern):  # a `*` or a class of letters may match what an exception rejects
+    # With a `*` or a class of letters, an exception could reject a valid name. For example, `*-[0-9]+` matches `a-b-1`,
+    # but its exception would reject that name for the `b` after a hyphen.
+    if re.search(r"\*|\[[^]]*[a-zA-Z]", pattern):
         return None
     # There is one exception for each `[0-9]+`. It has `*[!0-9]*` in that place, and `*` in place of the others.
     # For example, `v[0-9]+.[0-9]+` gives `v*[!0-9]*.*` and `v*.*[!0-9]*`.
     parts = pattern.replace("\\+", "[+]").split(_DIGITS)
-    return [f"{'*'.join(parts[:at])}*[!0-9]*{'*'.join(parts[at:])}" for at in range(1, len(parts))]
+    exceptions = []
+    for at in range(1, len(parts)):
+        before = "*".join(parts[:at])
+        after = "*".join(parts[at:])
+        exceptions.append(f"{before}*[!0-9]*{after}")
+    return exceptions
 
 
 def _size(pattern: str) -> tuple[int, int]:
-    """Return the depth of a pattern, and its length without digits."""
+    """Return the depth of a pattern and its length without digits, since exceptions reject only extra non-digits."""
     without_digits = re.sub(r"\[[\d-]*\]\+?|\d", "", pattern)  # `v1.[0-9]+` becomes `v.`
     return pattern.count("/"), len(without_digits)

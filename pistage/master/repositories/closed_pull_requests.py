@@ -3,11 +3,14 @@
 Such a run has the file and the commit of the default branch, but the ref and the trust of the pull request. So it
 gets only what the pull request's other runs got, and never counts as a run of the default branch.
 
-A *preview* is an environment that a pull request has deployed, and a task with `retires` removes it. A parameter named
-`about` is the pull request. A *move* (`HeadMove`) is the update of one ref, with the runs that the update starts.
+A *preview* is an environment that a pull request has deployed, such as `pr-7`. To *retire* it is to remove it, with a
+task that has `retires: pr-7`. In the plan, that task has `is_retirement` set, and its `deploys` is "pr-7".
+
+A parameter named `about` is the pull request. A *move* (`HeadMove`) is the update of one ref, with the runs that the
+update starts and a `reason` that explains it to users.
 
 A `reader` reads the commits of one poll of the repository. `reader.seen` has the refs that this poll found, and
-`reader.were_open` the pull requests that were open at the previous poll.
+`reader.were_open` the pull requests that were open at the previous poll. `reader.at_forge` queries the Git provider.
 """
 
 from __future__ import annotations
@@ -56,11 +59,13 @@ async def with_retirements(
 ) -> list[HeadMove]:
     """Add to `moves` the runs that retire the previews of pull requests whose base branch has changed.
 
+    The pipelines may deploy no previews for the new base branch, and the old preview would then be left behind.
+
     `previews` maps each environment to its pull request, with the base branch that it had when it was deployed. A
     preview is left alone if no move concerns its pull request, or if a run of `moves` already deploys or retires it.
     """
     known = [*(one.pull_request for one in reader.were_open), *(move.pull_request for move in moves)]
-    current_bases = {about.ref: about.base for about in known if about}
+    current_bases = {about.ref: about.base for about in known if about}  # a move overrides the previous poll
     handled = set()
     for move in moves:
         for run_of_move in move.runs:
@@ -93,14 +98,15 @@ async def retirement_of(
             for task in run.plan.tasks:
                 if task.is_retirement and task.deploys == name and task.skip_reason is None:
                     plan = with_only(run.plan, [task.name])
-                    # Clear `only`, which would mark the run as partial and so keep it from sending notifications.
+                    # `with_only` also records the selection in `plan.only`. That would mark the run as partial, which
+                    # keeps it from sending notifications, so clear it.
                     return replace(run, plan=replace(plan, only=()))
     return None
 
 
 async def _closing_files(reader: CommitReader) -> tuple[Commit | None, list[str]]:
     """Return the default branch's commit, and those of its pipeline files whose text mentions `pull_request_closed`."""
-    # The default branch has not moved, so `is_rereading` fetches its commit only if the local clone lacks it.
+    # `is_rereading` skips the `git fetch` if the local clone has the commit already.
     commit = await replace(reader, is_rereading=True).read_default_branch()
     if commit is None:
         return None, []
@@ -121,5 +127,9 @@ async def _as_closing(reader: CommitReader, commit: Commit, about: PullRequest) 
 
 
 def _with_event(reader: CommitReader, commit: Commit, about: PullRequest, sender: str = "") -> Commit:
+    """Make the default branch's `commit` look as if `about` had been closed, without asking the Git provider.
+
+    `branch` is cleared, so that the run does not get the trust of the default branch.
+    """
     git = replace(commit.git, event=GitEvent.PULL_REQUEST_CLOSED, branch="", pull_request=about, sender=sender)
     return replace(commit, git=reader.distrust.marked(git))  # marked as untrusted if the repository's rules say so

@@ -5,7 +5,8 @@ task's result, but without secrets. It covers the task's definition with the out
 its checked-out files.
 
 A `DeploymentCase` has what the leader knows about a waiting deployment. `case.own` is that deployment, and
-`case.stored` is its run's repository, or None if the run has none or it was removed.
+`case.stored` is its run's repository, or None if the run has none or it was removed. The "jobs" of a deployment are
+the jobs of its matrix, or else just its task. Settings such as the approval and the checkout are read from the first.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _GIVEN: Final = frozenset({LateKind.ENV, LateKind.PARAMETER, LateKind.IMAGE})
 
 
 async def contents_of(replica: Replica, digests: ContentDigests, case: DeploymentCase) -> tuple[str, str]:
-    """Return the digest of a waiting deployment's release, twice, because released callers expect a pair.
+    """Return the digest of a waiting deployment's release, twice. The pair only keeps this function's signature stable.
 
     If the contents cannot be known, the digest identifies the run and its retries. Raises PistageError if the cause is
     temporary.
@@ -52,7 +53,8 @@ async def contents_of(replica: Replica, digests: ContentDigests, case: Deploymen
         if problem.code not in {Code.NOT_FOUND, Code.TOO_LARGE, Code.CONFLICT}:
             raise
         found = None
-    digest = found or f"run {case.own.age}"  # a run and its retries have the same `age`
+    # `age` is a number that orders deployments by creation. A retry has the age of its original run.
+    digest = found or f"run {case.own.age}"
     return digest, digest
 
 
@@ -70,14 +72,15 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
         jobs = await asyncio.to_thread(list, map(resolved_task, rows))
         received = [await file_queries.files_at_start(snapshot, case.run_id, job) for job in jobs]
     if jobs[0].approval is not None and json.loads(jobs[0].approval.inputs):
-        return None  # the approver chooses some contents
+        return None  # the approver will enter values, which are a part of the release and are not known yet
     commit = case.own.commit
-    has_outputs = _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
     has_checkout = jobs[0].checkout is not None
-    has_repository_checkout = has_checkout and case.stored is not None
-    has_inputs = any(received) or has_outputs or has_repository_checkout
-    # If the inputs do not show what the task deploys, each commit counts as a release of its own.
-    needs_commit = not has_inputs or _has_hidden_inputs(jobs[0])
+    needs_commit = _is_identified_by_commit(
+        jobs[0],
+        unresolved=codec.from_json(Task, rows[0]["spec"]),
+        has_files=any(received) or (has_checkout and case.stored is not None),
+    )
+    # A commit can identify the release, or supply its files, only if the commit's repository is known.
     checks_out_commit = has_checkout and bool(commit)
     needs_repository = needs_commit or checks_out_commit
     if needs_repository and case.stored is None:
@@ -87,10 +90,10 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
             scope=(case.own.file,),
             task=replace(job, approval=None),
             matrix=texts_of(loads(row["matrix"] or "{}")),
-            artifacts=await digests.of_artifacts(stored),
+            artifacts=await digests.of_artifacts(artifacts),
             dates=mentioned_dates(job, plan.scheduled),
         )
-        for row, job, stored in zip(rows, jobs, received, strict=True)
+        for row, job, artifacts in zip(rows, jobs, received, strict=True)
     ]
     files_digest = ""
     if case.stored and has_checkout:
@@ -98,8 +101,19 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
     own_commit = commit if needs_commit else ""
     masked = await asyncio.to_thread(_hashed, (_without_commit(one, commit) for one in inputs))
     exact = await asyncio.to_thread(_hashed, inputs, own_commit)
-    exact_with_files = _hashed((), exact, files_digest)
+    no_inputs = ()  # only the two digests are combined
+    exact_with_files = _hashed(no_inputs, exact, files_digest)
     return f"{masked}.{exact_with_files}"  # this form must stay, because Pistage 0.5.0 has stored releases in it
+
+
+def _is_identified_by_commit(job: Task, *, unresolved: Task, has_files: bool) -> bool:
+    """Return whether each commit is a release of its own, because the job's inputs do not show what it deploys.
+
+    `unresolved` is the job before its runtime expressions were evaluated. `has_files` says that the deployment gets
+    artifacts, or a checkout of a known repository.
+    """
+    has_inputs = _receives_outputs(unresolved) or has_files
+    return not has_inputs or _has_hidden_inputs(job)
 
 
 def _has_hidden_inputs(task: Task) -> bool:
@@ -118,7 +132,7 @@ def _without_commit(inputs: TaskInputs, commit: str) -> TaskInputs:
     """Remove the commit id from a task's definition, as `paths` does when it compares two runs."""
     if not commit:
         return inputs
-    # The id is replaced with its length between two marks. The default mark is NUL, which would make the JSON invalid.
+    # With the mark "1", the 7 digits in `app:1a2b3c4` become `app:171`. The default mark, NUL, is invalid in JSON.
     masked = mask_commit(codec.to_json(Task, inputs.task), commit, mark="1")
     return replace(inputs, task=codec.from_json(Task, masked))
 

@@ -1,12 +1,16 @@
 """Result reuse on the leader: decides whether each task can take an earlier result (a hit) or must run (a miss).
 
-Each decision is proposed as a Raft command. Any doubt results in a miss.
+A task is "due" when it is ready to run and awaits this decision. Each decision is proposed as a Raft command. Any doubt
+about a result leads to a miss.
 
 Results are found by their reuse key, a hash of the task's inputs. In a `KeyedTask`, `key.key` is that hash, and
 `key.inputs` describes what went into it.
 
 A "pass" is an earlier success of a task, recorded under the task's `pass_name`. Passes reveal a stale pattern in
-`reuse.paths`: one that matched files then, but matches none now.
+`reuse.paths`: one that matched files then, but matches none now. A task with a stale pattern fails without running.
+
+The row `source` describes an earlier result. It has three JSON columns: `bundles` identifies the stored artifacts,
+`images` the images and tools that were used, and `info` describes the agent, or is NULL if the agent is gone.
 """
 
 from __future__ import annotations
@@ -141,7 +145,13 @@ class _Round:
         and then each new leader in turn.
 
         `decision` is filled in step by step, so that a miss keeps what was learned up to that point. A hit has a
-        `source_id`, and a miss has a `reason`.
+        `source_id`, and a miss has a `reason`. The other fields are:
+
+        - `patterns`: the patterns of `reuse.paths` that match files.
+        - `failure`: the error with which the task must fail because of a stale pattern, or "".
+        - `files`: for a local working tree, the digest of the input files, which the agent must confirm.
+        - `files_key`: a hash of only the task and its files, by which a failure invalidates earlier results.
+        - `inputs`: a digest of each input, so that later runs can report which one changed.
         """
         decision = ReuseDecision(run_id=self._run["id"], position=due["position"])
         try:
@@ -219,7 +229,7 @@ class _Round:
             return "", f"the artifacts of {title} are not complete: {problem.message}"
         if keyed.task.has_tools and not await self._has_same_tools(keyed.task, source, owner):
             return "", f"the tools of {title} were renewed, or are not cached"
-        change = await self._images.change_for(self._run, keyed.task, source)
+        change = await self._images.change_for(self._run, keyed.task, source)  # "" if the task's images are unchanged
         return ("", f"{change} since {title}") if change else (source_id, "")
 
     async def _has_same_tools(self, task: Task, source: Row, owner: CacheOwner) -> bool:
@@ -232,8 +242,8 @@ class _Round:
             for files_hash, bundle in json.loads(source["images"]).items():
                 is_of_tools = files_hash.startswith(TOOLS_KEY) and files_hash not in task.images
                 if is_of_tools:
-                    # Pistage 0.6 installed a step's tools together, so a dependency of one of them may have replaced
-                    # the image's language. Such a result is not reused.
+                    # The prefix `TOOLS_LAYOUT` marks tools that were installed one by one. Pistage 0.6 installed them
+                    # together, so a dependency may have replaced the image's interpreter. Such results are not reused.
                     if not files_hash.startswith(TOOLS_LAYOUT):
                         return False
                     cache = await file_queries.best_cache(snapshot, owner, TOOLS_KEY, files_hash)
@@ -253,7 +263,11 @@ async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueR
             git_for_passes = replace(plan.git, branch=plan.git.default_branch)
         # A working tree has no repository id, so its passes are found by project and pipeline name (`tree`).
         passes = await result_queries.last_passes(
-            snapshot, row["repository_id"] or "", git_for_passes, "reuse.paths", tree=(row["project"], row["name"])
+            snapshot,
+            repository_id=row["repository_id"] or "",
+            git=git_for_passes,
+            key="reuse.paths",
+            tree=(row["project"], row["name"]),
         )
     return DueRun(
         row=row,

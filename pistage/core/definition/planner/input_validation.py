@@ -3,13 +3,22 @@
 A file without `inputs` accepts any parameters. Errors are reported where the value was supplied. An invalid value then
 counts as unknown, so that one mistake causes only one diagnostic.
 
-`given` is a scope with the parameters as they were supplied. `admitted` is the scope after validation, with converted
-values and defaults. `whose` is a phrase for messages, such as " of the action 'Deploy'". A "fault" is a validation
-error, and `fault.at` is the path to the invalid value, starting with the input's name. `fuel` limits the total work.
+A `Scope` holds the parameters that templates can read, as one entry per name. `given` has them as they were supplied.
+`admitted` is the scope after validation, with converted values and defaults.
 
-An input's `domain` describes the values that it accepts, and its `declared` is its whole declaration as JSON. An entry
-of a scope has a `value`. Its `input_text` is the name of the free-text input that the value comes from, or "". For
-example, after `with: {title: '{{ .message }}'}`, the entry `title` can have the `input_text` "message".
+An input's `domain` describes the values that it accepts. A string input without a list of options is "free text", even
+if it has a pattern, because the pattern may allow shell code. Free text is "open" if it has no pattern and is not
+secret. An entry tracks untrusted text in two ways:
+
+- `input_text` names the free-text input that its value comes from, or is "". For example, after
+  `with: {title: '{{ .message }}'}`, the entry `title` can have the `input_text` "message".
+- `foreign` lists the untrusted ("tainted") strings within its value, such as those from an external contributor.
+
+The `renderer` has the settings of this planning pass; `is_strict` is false in lint. It also collects results for the
+caller: the parameters that a run will need (`needed`), and whether the file reads a date or takes free text.
+
+A "fault" is a validation error, and `fault.at` is the path to the invalid value, starting with the input's name.
+`whose` is a phrase for messages, such as " of the action 'Deploy'". `fuel` limits the total work.
 """
 
 from __future__ import annotations
@@ -67,7 +76,6 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
         )
     # The warnings about conditions use each input's list of options.
     options = {name: _text_options(one) for name, one in declared.items()}
-    # The inputs that accept any text at all, without a pattern or a list of options.
     open_names = frozenset(name for name, one in declared.items() if _takes_any_text(one))
     return _with_hidden_secrets(inputs, replace(admitted, options=options, open_names=open_names))
 
@@ -146,7 +154,8 @@ def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
 def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
     """Return `given` with defaults added for omitted inputs whose default reads the run's scheduled date.
 
-    An example of such a default is `{{ .schedule.date }}`. The added values are validated later, like supplied values.
+    An example of such a default is `{{ .schedule.date }}`, for which the input's `of_schedule` is "date". The added
+    values are validated later, like supplied values.
     """
     dated = [one for one in inputs.entries.values() if one.of_schedule and one.name not in given.entries]
     return given.with_entries(
@@ -272,9 +281,10 @@ def _admitted(
     A runtime expression is wrapped so that it is validated during the run. An invalid or missing value becomes unknown.
     `origin` describes where a default comes from. `later` lists required inputs that do not count as missing yet.
     """
-    late = {name for name, entry in given.entries.items() if _is_known_only_later(entry.value)}
-    unknown = {name for name, entry in given.entries.items() if entry.is_unknown}
-    without_value = late | unknown
+    # Only the values that are `known` now can be validated. The others are `coming`, and do not count as missing.
+    without_value = {
+        name for name, entry in given.entries.items() if _is_known_only_later(entry.value) or entry.is_unknown
+    }
     coming = without_value | {one.name for one in later or ()}
     known = {name: entry.value for name, entry in given.entries.items() if name not in without_value}
     values = _valid_values(inputs, known, coming, fuel, on_fault, whose=whose)
@@ -287,6 +297,7 @@ def _admitted(
         elif was_given is None:
             if not one.is_required and inputs.is_sound:  # "sound" means that the declarations have no errors
                 continue  # an optional input without a default has no entry
+            # The value is missing or its declaration may be broken. An unknown value prevents follow-up errors.
             entry = ScopedParameter("", origin, is_unknown=True)
         else:
             entry = _unvalidated_entry(name, was_given, one, whose)
@@ -298,7 +309,8 @@ def _unvalidated_entry(name: str, entry: ScopedParameter, declared: Input, whose
     """Return the scope's entry for a supplied value that has not passed validation, or cannot be validated yet."""
     if isinstance(entry.value, RuntimeString):
         label = f"the input '{shortened(name)}'{whose}"
-        return replace(entry, value=as_input(entry.value, label, declared.declared))
+        declaration_json = declared.declared  # the value is checked against it during the run
+        return replace(entry, value=as_input(entry.value, label, declaration_json))
     if _is_known_only_later(entry.value):  # the name of a stored secret
         return entry
     return replace(entry, is_unknown=True)

@@ -1,7 +1,8 @@
 """Holds deployments back, and asks the leader for a new verdict whenever their situation changes.
 
-A "verdict" is the leader's decision whether a deployment may take its environment's lock and run. `is_stale = 1` marks
-a deployment that awaits a verdict. `age` orders deployments by their creation, so a lower value is an older deployment.
+A "verdict" is the leader's decision whether a deployment may take its environment's lock and run. `is_stale = 1` asks
+for a new verdict, in any of the waiting states below. A verdict may cancel a deployment as "superseded" by another one.
+`age` orders deployments by their creation, so a lower value is an older deployment.
 An environment's `fence` changes whenever its history or rule does. A task's `key.id` is its run's id and its position.
 
 A deployment is `planned` while its task waits for other tasks, and `running` once it holds the lock. In between, it is
@@ -28,8 +29,10 @@ from pistage.core.repositories.environments import DeploymentState
 
 _STATE: Final = "SELECT state FROM deployment WHERE run_id = ? AND position = ?"
 _MAKE_DUE: Final = "UPDATE deployment SET state = 'due', is_stale = 1 WHERE run_id = ? AND position = ?"
-# Records who approved the deployment at run ?1 and position ?2. If the approval is an admin's confirmation of the
-# deployment order, it also records the environment's fence at that moment.
+# Records an approval of the deployment at run ?1 and position ?2.
+# - `approved_by` is copied from the approval.
+# - `confirmed_fence` stays as it is, unless an admin has confirmed the order of deployments. It then gets the
+#   environment's current fence, which identifies the history that the admin has confirmed.
 _CONFIRM: Final = f"""
 UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_id = ?1 AND position = ?2),
   confirmed_fence = IIF(state != 'confirming', confirmed_fence, (
@@ -40,22 +43,28 @@ WHERE run_id = ?1 AND position = ?2
 # - ?1 to ?3: the environment's project, name and scope
 # - ?4: the age of the deployment that holds the lock
 # - ?5: whether queued rollbacks are always included
-# A `queued` deployment only waits for the lock. It is included if it is older than the lock's holder. A newer one is
-# checked when its turn comes.
+# The last line has three alternatives:
+# 1. The deployment waits for something other than the lock.
+# 2. It waits for the lock and is older than the holder, which may supersede it. Newer ones are checked in their turn.
+# 3. `is_rollback AND ?5`: it is a rollback, which repeats an earlier deployment and can be superseded by other rules.
 _COMPARE_AGAIN: Final = f"""
 UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING}
 AND (state != 'queued' OR age < ?4 OR is_rollback AND ?5)
 """
-# Selects the deployment that an attempt belongs to, if exactly one step of the attempt has started. A matrix job
+# Selects the deployment that an attempt belongs to, if the step that has just started is its first. A matrix job
 # belongs to the deployment of its matrix, `leg_of`.
 _OF_ATTEMPT: Final = """
 SELECT project, environment, scope, age FROM attempt JOIN task USING (run_id, position)
 JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
 WHERE attempt.id = ? AND (SELECT COUNT(*) FROM step WHERE attempt_id = attempt.id AND started_at IS NOT NULL) = 1
 """
+# After a restore from a backup, it is unknown what each environment runs. These statements therefore:
+# 1. Pause every environment (`is_known = 0`), which holds its deployments until a person resumes it.
+# 2. Withdraw the permissions to pass the pause of an earlier restore. `allowed` lists the pauses that may be passed.
+# 3. Delete the approvals of the waiting deployments.
+# 4. Ask for a new verdict on those deployments.
 _AFTER_RESTORE: Final = (
     "UPDATE environment SET is_known = 0",
-    # `allowed` concatenates the kinds of pauses that a deployment may pass. The new restore needs a new permission.
     "UPDATE deployment SET allowed = replace(allowed, 'restore', '') WHERE instr(allowed, 'restore')",
     f"""DELETE FROM approval WHERE (run_id, position) IN (
           SELECT run_id, position FROM deployment WHERE state IN {WAITING})""",
@@ -76,7 +85,8 @@ def hold_back(tx: Transaction, key: TaskKey) -> bool:
         # Choose the scope. The repository may adopt an environment whose owner is gone, for example after a rename.
         environment_scopes.assign(tx, key.id, may_adopt=True)
         _ask_leader(tx, key)
-    # A run can hold a lock while it tests its deployment. Progress of any of its tasks may have released that lock.
+    # Tasks that test a deployment can keep its lock after it has finished. This task's progress may have released such
+    # a lock, even if the task does not deploy. So wake the leader if the run has such tests.
     deployment_tests.note_progress(tx, key.run_id)
     return state is not None and state != DeploymentState.RUNNING
 
@@ -132,7 +142,7 @@ def mark_history_unknown(tx: Transaction) -> list[str]:
     The leader must then decide again whether each waiting deployment may proceed. Return the ids of the runs that hold
     an environment's lock.
     """
-    # The history counts as complete from RESTORED_AT on. It is not complete for the current millisecond, so add 1.
+    # No deployment from RESTORED_AT on can be missing from the history. One from this very millisecond can, so add 1.
     meta.put(tx.db, {meta.WAS_RESTORED: "1", meta.RESTORED_AT: str(tx.at + 1)})
     for statement in _AFTER_RESTORE:
         tx.db.execute(statement)

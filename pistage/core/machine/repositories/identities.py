@@ -12,9 +12,14 @@ three kinds of rows:
     ''          'b2'        the ref was created at commit b2
     ''          ''          the ref's last deletion
 
-A "suspended" branch loses the secrets that are restricted to it, until the branch is "renewed". An
-"unconfirmed move" is a suspension, not yet renewed, whose cause is not a deletion. One such cause is that the branch
-moved to another commit without a recorded push. The commits that arrived up to its `trusted_until` keep their rights.
+A row with `is_author` names the author of a merged pull request, instead of the account that pushed.
+
+A "suspended" branch loses the secrets that are restricted to it, until an admin "renews" it. The commits that arrived
+up to the suspension's time `trusted_until` keep their rights. A branch is suspended when it is deleted, when it loses
+its protection, or, with older masters, when it moves to another commit and no recorded push explains that.
+
+A repository's "standing" says what its URL leads to now: the SAME repository, that repository TRANSFERRED to another
+owner, or another one (REPLACED). The standing is UNCONFIRMED while the provider reports no id.
 """
 
 from __future__ import annotations
@@ -68,8 +73,11 @@ SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 AND at <= ?3 + {_CLOCKS
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS})
 """
 
-# The following fragments make up `_IS_RECREATED`, which examines a reported creation of the ref ?2 in the repository
-# ?1. The report has the time ?3, the commit ?4 and the account id ?5 ('' if unknown).
+# The provider reports that the ref ?2 of the repository ?1 was created at the time ?3, with the commit ?4, by the
+# account with the id ?5 ('' if unknown). The following fragments make up `_IS_RECREATED`, which asks two questions:
+#
+# 1. Did the ref exist before that time? Then it must have been deleted in between.
+# 2. Is that news, or has this creation or a later deletion been recorded already?
 
 # The ref's recorded creations, and its last deletion. The other fragments read these rows as the table `creation`.
 # `is_by_other` is true if both the recorded and the reported account are known, and differ.
@@ -78,12 +86,16 @@ _RECORDED_CREATIONS: Final = """
     ?5 != '' AND COALESCE(json_extract(NULLIF(account, ''), '$.id'), '') NOT IN ('', ?5) AS is_by_other
   FROM push WHERE repository_id = ?1 AND ref = ?2 AND former_id = ''
 """
-# The times at which the ref is known to have existed: when its current commit arrived, and the times of its unconfirmed
-# moves. The arrival might be the reported creation itself, so it counts only in one of these cases:
+# The times `at` which the ref is known to have existed. The first SELECT gives the arrival of its current commit. That
+# might be the reported creation itself, so it counts only in one of these cases:
 #
 # - The current commit differs from the reported one.
-# - The current commit may have replaced an earlier one (`before` is not '').
+# - The current commit may have replaced an earlier one. The JSON in `causes` has that earlier commit as `before`, which
+#   is '' for a new ref. `IS NOT` is also true if `before` is missing.
 # - A creation or a deletion is already recorded.
+#
+# The second SELECT adds the times of the branch's suspensions. `MOVES` is the table of suspensions. `IS_UNCONFIRMED`
+# keeps those of the repository ?1 that are still in force and were not caused by a deletion.
 _TIMES_OF_EXISTENCE: Final = f"""
   SELECT at FROM head
   WHERE repository_id = ?1 AND ref = ?2
@@ -92,8 +104,8 @@ _TIMES_OF_EXISTENCE: Final = f"""
   SELECT trusted_until FROM {suspensions.MOVES}
   WHERE {suspensions.IS_UNCONFIRMED} AND 'refs/heads/' || branch = ?2
 """
-# Whether the time `at` precedes the reported creation. The limit is normally the reported time minus the clock skew. If
-# another account has also created the ref, that is evidence in itself, and the limit is that time plus the skew.
+# Whether a time of existence, `at`, precedes the reported creation. Clock skew makes close times ambiguous. They
+# normally do not count (-1). They do count (1) if another account has also created the ref, which shows two creations.
 _IS_BEFORE_CREATION: Final = (
     f"at < ?3 + IIF(EXISTS (SELECT 1 FROM creation WHERE is_by_other), 1, -1) * {_CLOCKS_DIFFER_MS}"
 )
@@ -130,14 +142,18 @@ def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
             return {"standing": _identify(tx, repository, command)}
         case c.NotePushes():
             refs = {push.ref for push in command.pushes if _note_push(tx, repository, push)}
-            if command.completes_run:  # only version 0.5.0 sets it: a run whose pull request authors are now all known
+            # Only version 0.5.0 sets `completes_run`. It names a run for which the authors of all merged pull requests
+            # are now known. Record that, and include the refs whose pushes led to the run.
+            if command.completes_run:
                 refs |= initiators.note_merges_read(tx, command.completes_run)
             if refs:
                 approval_requests.review_all(tx, repository.project, repository.id, refs)
-                suspensions.confirm_moves(tx, repository.id)
+                suspensions.confirm_moves(tx, repository.id)  # ends the suspensions that the new pushes explain
             tx.db.execute(_FORGET, (repository.id, limits.REPOSITORY_PUSHES_KEPT))
         case c.NoteMoves():
             for move in command.moves:
+                # `note_move` suspends a branch if no recorded push explains its new commit. It is more lenient with the
+                # default branch, which only an admin can replace.
                 stays_default = move.ref.removeprefix(BRANCHES) == repository.default_branch == command.default_branch
                 suspensions.note_move(tx, repository.id, move, stays_default=stays_default)
         case c.NoteProtection():
@@ -231,6 +247,7 @@ def _resolve_unconfirmed(tx: Transaction, repository: StoredRepository, new_stan
         # The empty ref suspends the whole repository.
         suspensions.suspend(tx, repository.id, "", "commits of another repository were taken for its own")
     elif new_standing is RepositoryStanding.SAME:
+        # The provider can report pushes again, so restart the time for which tasks wait for those reports.
         suspensions.await_moves_again(tx, repository.id)
 
 
@@ -251,8 +268,8 @@ def _rename(tx: Transaction, repository: StoredRepository, path: str) -> None:
     former_urls = (old.url, *old.former_urls)[:FORMER_URLS_KEPT]
     new = replace(old, path=path, url=f"{forge_url}/{path}.git", former_urls=former_urls)
     tx.db.execute(_RENAME, (codec.to_json(Repository, new), tx.index, repository.id))
-    status_scopes.assign(tx.db, repository.id)
-    commit_statuses.try_again(tx, repository.id)
+    status_scopes.assign(tx.db, repository.id)  # keeps the names of its commit statuses unique at the new URL
+    commit_statuses.try_again(tx, repository.id)  # posts the statuses that the masters had given up on
 
 
 def _note_push(tx: Transaction, repository: StoredRepository, push: Push) -> bool:

@@ -7,6 +7,11 @@
 
 For example, Ada pushes a commit whose task needs approval, and uses a secret with `approved_by: [ada, bob]`. That list
 is a demand. Ada is a starter, so Bob must approve. The run's "causes" are the pushes from which its starters are found.
+They are stored as "spans", each of which is the change of one Git ref from one commit to another.
+
+A `Starters` object is what is currently known about the starters. It has their `names`. Its `unknown` explains why the
+names may be incomplete, or is "". Its `strangers` are the Git provider accounts among them that match no user.
+`terms.starters` accumulates the names from all reviews. `allows_self` (`self: true`) lets a starter approve.
 
 A check of `command_version` enables a behavior only once all masters have it, so that they all store the same rows.
 """
@@ -62,14 +67,16 @@ from pistage.value import replace
 HAS_PEOPLE: Final = f"SELECT EXISTS (SELECT 1 FROM user WHERE kind <> '{UserKind.SERVICE}')"
 _PUSH_LOGINS: Final = f"SELECT name FROM secret WHERE project = ? AND name GLOB '{PUSH_LOGIN}*' ORDER BY name"
 #: Selects the rows for `demands_in`: the name and the rule of each secret. ?1 is the project, ?2 is a JSON list of
-#: secret names, and ?3 and ?4 are the run id and the position of the task that uses them.
+#: secret names, and ?3 and ?4 are the run id and the position of the task that uses them. `values_for_task` pairs each
+#: name (`asked.value`) with the row of `secret` that applies to this task.
 RULES: Final = f"SELECT asked.value, rule FROM {values_for_task('?1', '?2', '?3', '?4')} ORDER BY 1"
 _STATE: Final = "SELECT state FROM approval WHERE run_id = ? AND position = ?"
 # The task's definition, but only if its JSON has an approval or an environment. Other tasks need not be decoded.
 _SPEC: Final = """
 SELECT spec FROM task WHERE run_id = ? AND position = ? AND (instr(spec, '"approval":{') OR instr(spec, '"deploys":"'))
 """
-# The environment's rule applies until the deployment takes the lock.
+# The approvers of the environment that a task deploys to, as a JSON list. They apply only until the deployment takes
+# the environment's lock, so there is a row only while the deployment is planned or in one of the `WAITING` states.
 _APPROVERS: Final = f"""
 SELECT {APPROVERS} FROM deployment WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state = 'planned')
 """
@@ -81,14 +88,15 @@ SELECT state, COALESCE(environment_approvers, '[]'), approver FROM approval WHER
 _MAY_FAIL: Final = "SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ? AND position = ? AND may_fail"
 _RUN: Final = "SELECT project, name, number FROM run WHERE id = ?"
 #: SQL from FROM onwards: the approvals in `:state` of all runs for the same fork commit as `:run_id`. The alias `one`
-#: is the run `:run_id`, and `run` is each run of that commit.
+#: is the run `:run_id`, and `run` is each run of that commit. In such runs, the first task (`APPROVAL_POSITION`) stands
+#: for the approval of the commit.
 OF_SAME_COMMIT: Final = f"""
 FROM run AS one JOIN run ON run.project = one.project AND run.git_commit = one.git_commit
   AND run.repository_id = one.repository_id AND run.git_ref = one.git_ref AND run.needs_approval
 JOIN approval ON approval.run_id = run.id AND approval.position = {APPROVAL_POSITION}
 WHERE one.id = :run_id AND approval.state = :state ORDER BY run.id
 """
-# Copies the approval of a fork's commit from another run of that commit.
+# Gives the run `:run_id` a copy of the first of those approvals, under the task name `:task`.
 _TAKE_OVER: Final = f"""
 INSERT INTO approval (run_id, position, project, task, state, asked_at, until, decided_at, decided_by, approver,
                       comment, message, terms, inputs)
@@ -96,7 +104,7 @@ SELECT one.id, position, run.project, :task, approval.state, asked_at, until, de
   comment, message, terms, inputs
 {OF_SAME_COMMIT} LIMIT 1
 """
-# The values of a task's runtime expressions, and its definition.
+# The values of a task's runtime expressions, and its definition (`SPEC`), which a matrix job may take from its matrix.
 _LATE: Final = (
     f"SELECT late, {SPEC} FROM task JOIN task_values USING (run_id, position) WHERE run_id = ? AND position = ?"
 )
@@ -169,8 +177,8 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
             change = _outdated_by(tx, key, approvers, request)
         if not change:  # the existing request still stands
             return bool(request.state != ApprovalState.APPROVED)
-        # The new request will cover the secrets' current values, so its message must mention any that have changed.
-        # A changed secret alone is handled when somebody approves, through `ask_again`.
+        # The request is replaced. The new one covers the secrets' current values, so its message must also mention the
+        # secrets that have changed. If only a secret changes, the request stays until somebody tries to approve it.
         change_of_secrets = secret_versions.change_of(tx.db, key)
         change = "; ".join(filter(None, (change, change_of_secrets)))
         tx.db.execute(_FORGET, key.id).fetchall()
@@ -241,7 +249,7 @@ def ask_admin(tx: Transaction, key: TaskKey, message: str, *, by: tuple[str, ...
     environment do not apply to it.
     """
     tx.db.execute(_FORGET, key.id).fetchall()
-    _ask(tx, key, None, Approval(by=by, allows_self=True), message)
+    _ask(tx, key, task=None, approval=Approval(by=by, allows_self=True), message=message)
 
 
 def may_fail_unapproved(db: sqlite3.Connection, key: TaskKey) -> bool:
@@ -303,8 +311,8 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
 
 
 def _secrets_of(tx: Transaction, project: str, task: Task) -> set[str]:
-    """Return the stored secrets that a task or its variants use, including the logins with which they push images."""
-    jobs = task.variants or (task,)
+    """Return the stored secrets that a task uses, including the logins with which it pushes images."""
+    jobs = task.variants or (task,)  # a matrix can have several definitions (`variants`) that its jobs run
     names = {stored_name_of(use.name) for job in jobs for use in job.secret_uses()}
     names = {name for name in names if ":" not in name}  # internal secrets have a prefix such as `given:`
     for job in jobs:
@@ -330,10 +338,12 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     terms = replace(terms, starters=tuple(sorted(starters.names.union(terms.starters))))
     demands = demands_of(tx.db, key, project, terms)
     are_there_people = has_people(tx.db)
-    if not (are_there_people and needs_second_person(terms, demands)):
-        starters = Starters(starters.names)  # no independent approver is needed, so unknown starters do not matter
+    needs_independent_approver = are_there_people and needs_second_person(terms, demands)
+    if not needs_independent_approver:
+        starters = Starters(starters.names)  # keep only the names, because unknown starters do not matter then
     tx.db.execute(_REVIEW, (codec.to_json(ApprovalTerms, terms), starters.unknown, *key.id))
-    # `starters.unknown` explains why some starters may be unknown. It is "" if all are known.
+
+    # Decide whether one approver is enough, and word the reason for which the task waits.
     takes_two = bool(starters.unknown) and (
         is_strict(tx.db, project) or _takes_two_unless_strict(tx.db, starters, terms, demands)
     )
@@ -373,8 +383,8 @@ def _takes_two_unless_strict(
     - Some master is too old for this rule.
     - The run's causes name no Git provider, which could report who pushed.
     - The repository waives the second approval.
-    - Every rule allows just one named user. If one such rule were enough, a pusher could add it, through the task's
-      `by` or its secrets.
+    - Every list of approvers names just one user, so that no second approver could satisfy it. This must hold for all
+      lists, because a pusher could add one such list, through the task's `by` or its secrets.
     """
     if command_version(db) < versions.POSITIVE_ANSWERS_SINCE or not starters.causes.forge_url:
         return False

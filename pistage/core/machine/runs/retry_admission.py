@@ -1,5 +1,9 @@
 """Admits a retry or a rollback under the rules that a new run of the same pipeline would meet.
 
+A rollback is a retry that repeats an earlier deployment. `admit`, which new runs pass too, isolates an untrusted run
+and refuses a full concurrency group. It restricts an untrusted run further if the pipeline file may not be the
+project's own. The trigger decides that: a file from a webhook or an `after` trigger is the project's own.
+
 An `Origin` says who and what starts a run. Its `stranger` is the external contributor whose code the run executes. Runs
 with different values of `stranger` share neither caches nor concurrency groups. A "remote" run executes a working tree
 that a user has uploaded. A `Draft` is a plan together with the database rows from which its run is created.
@@ -54,10 +58,11 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
         # `after` has started (`Starter.RUN`). All masters must decide alike, so do the same.
         origin = replace(origin, trigger=Trigger(kind=Starter.REPOSITORY if origin.repository_id else Starter.RUN))
     elif head.git is not None:
+        # Newer masters keep the real trigger, and apply the repository's current rules for forks and untrusted runs.
         row = tx.db.execute(_SETTINGS, (origin.repository_id,)).fetchone()
         if row:
             settings: Repository = codec.from_json(Repository, row[0])
-            _refuse_closed_fork(origin, head.git, settings.forks)
+            _refuse_closed_fork(origin, head.git, forks=settings.forks)
             rules = UntrustedRules.of(settings, is_strict=is_strict(tx.db, origin.project))
             git = _marked(tx, origin, head.git, rules)
             origin = replace(origin, is_untrusted=origin.is_untrusted or git.is_untrusted)
@@ -76,7 +81,7 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
 def _origin_of(tx: Transaction, command: c.RetryRun) -> Origin:
     """Rebuild the origin of the retried run, with the trigger of the first run in its chain of retries.
 
-    If that run was deleted, the pipeline file counts as submitted, which grants the least.
+    If that run was deleted, the default trigger is used. The pipeline file then does not count as the project's own.
     """
     project, source, is_untrusted, stranger, needs_approval, repository_id = tx.db.execute(
         _ORIGIN, (command.retry_of,)
@@ -95,10 +100,10 @@ def _origin_of(tx: Transaction, command: c.RetryRun) -> Origin:
 
 
 def _marked(tx: Transaction, origin: Origin, git: GitFacts, rules: UntrustedRules) -> GitFacts:
-    """Apply the rules for untrusted runs to a Git context, with the account that pushed its commit."""
+    """Return `git`, marked as untrusted if the repository's `rules` distrust its branch, pull request or pusher."""
     if git.event is not GitEvent.MANUAL:
         return rules.marked(git)
-    any_former_commit = None
+    any_former_commit = None  # `PUSHER` selects the login that last pushed the commit to the ref
     row = tx.db.execute(PUSHER, (origin.repository_id, git.ref, git.commit, any_former_commit)).fetchone()
     pusher = row[0] if row else ""
     # In a manual run, `sender` is the user who started it. The rules must judge the pusher instead.
@@ -107,6 +112,7 @@ def _marked(tx: Transaction, origin: Origin, git: GitFacts, rules: UntrustedRule
 
 
 def _refuse_closed_fork(origin: Origin, git: GitFacts, forks: ForkRule) -> None:
+    """Refuse to retry a fork's run if the repository now ignores forks, or requires an approval that the run lacks."""
     if git.is_of_fork and forks is ForkRule.IGNORE:
         hint = "push the commit to a branch, or ask an admin to add the repository again with --forks approve"
         raise PistageError(Code.FORBIDDEN, f"{git.repository} does not run pull requests from forks", hint=hint)

@@ -26,6 +26,12 @@ The column `may_fail` tells who tolerates the failure of a task:
 
 A run that does nothing but `wait` is "parked": it does not count towards the limits of its queue and its project.
 
+In a fork's run that needs approval, the first task (`APPROVAL_POSITION`) has no steps and stands for that approval.
+
+A deployment is a task with `deploys`, and its "tests" are later tasks that check it. It is "superseded" if another
+deployment cancels it, and "kept" if the run skips it and relies on an earlier run's deployment. A "rollback" is a retry
+that repeats an earlier deployment and leaves out unrelated tasks.
+
 In SQL, a unary `+` before a column keeps SQLite from using an index on that column.
 """
 
@@ -110,7 +116,8 @@ def settle(tx: Transaction, run_id: str, changed: Sequence[int] = ()) -> None:
     # Read all tasks only if one is pending, so that finishing one of 2,000 independent tasks does not read 2,000 rows.
     states = _states_in(tx, run_id)
     if State.PENDING in states:
-        # For each change, whether it stays within a call and so cannot affect the tasks of the root pipeline.
+        # First settle the calls around each changed task. A change is "contained" if it cannot affect the tasks of the
+        # root pipeline. Those tasks need a pass unless all changes are known to be contained.
         are_contained = [_settle_upward(tx, run_id, position) for position in changed]
         needs_pass = not changed or not all(are_contained)  # without `changed`, any task may have changed
         while needs_pass:
@@ -171,9 +178,9 @@ class _TaskRow(NamedTuple):
         return self.state == State.PENDING and self.leg_of is None and not self.is_split
 
 
-# The last field of `_TaskRow` is computed, and the others are columns.
+# The last field of `_TaskRow` is computed by the SQL expression `FATAL_VOLUME_LOSS`, and the others are columns.
 _ROWS = f"SELECT {', '.join(_TaskRow._fields[:-1])}, {FATAL_VOLUME_LOSS} FROM task"
-# The tasks of the root pipeline. `call_of` is always given as NULL, so that this takes the parameters of `_MEMBERS`.
+# The next two queries both take a run's id and a call's position. For the root pipeline, that position is NULL.
 _ROOT_TASKS = f"{_ROWS} WHERE run_id = ? AND +call_of IS ? ORDER BY position"
 _MEMBERS = f"{_ROWS} INDEXED BY task_member WHERE run_id = ? AND call_of = ? ORDER BY position"
 _ROW = f"{_ROWS} WHERE run_id = ? AND position = ?"
@@ -229,8 +236,8 @@ def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool =
     if (ended := calls.end_of(tx, key, row.call_kind)) is None:
         return state
     state, reason = ended
-    # A skipped call always has a `Reason`. `skip_task` lets its dependents run. But if a rollback has left out one of
-    # its members, the call must keep blocking them.
+    # `skip_task` lets the dependents of a skipped call run, while `end_task` blocks them. A member that a rollback has
+    # left out (ROLLBACK_ONLY) is a blocking skip, so its call blocks too. `isinstance` only narrows the type.
     if state is State.SKIPPED and isinstance(reason, Reason) and reason.code is not ReasonCode.ROLLBACK_ONLY:
         skip_task(tx, key, reason)
     else:
@@ -369,8 +376,8 @@ def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State
     ended = matrix.end_of(tx, key)
     if ended is None:
         due = matrix.next_of(tx, key.run_id, key.position)
-        # The matrix may have to wait for its environment's lock, and then for approval. `approval_requests.hold_back`
-        # also requests that approval, with the message of the first job.
+        # `due` lists the jobs that may start now. The matrix may still have to wait for its environment's lock, and
+        # then for approval. Each `hold_back` requests what is missing. The approval shows the first job's message.
         if due and not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, due[0]):
             for leg in due:
                 queue_task(tx, leg)
@@ -411,6 +418,7 @@ def start(tx: Transaction, run_id: str) -> None:
 def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None:
     """Update a run's idle time and its own state, given the `states` in which it has tasks."""
     has_ended = all(one.is_terminal for one in states)
+    # `must_run_steps` is set for a local run, which fails if no step ran. It is read only once all tasks have ended.
     state, cancel_reason, idle_since, must_run_steps, deploys = tx.db.execute(_RUN, (has_ended, run_id)).fetchone()
     if deploys:
         good_releases.update(tx, run_id)  # records whether the tests of the run's deployments have passed
@@ -430,7 +438,8 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     elif cancel_reason and (reason := loaded_reason(tx.db, cancel_reason)).code is ReasonCode.RUN_DEADLINE:
         # `run_timeout` stops the tasks by cancelling them, but the run counts as failed.
-        commit_statuses.note_cancelled(tx, run_id)  # flags the run if all passed except deployments that never ran
+        # If everything passed except deployments that never ran, `note_cancelled` has it listed as "not deployed".
+        commit_statuses.note_cancelled(tx, run_id)
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     else:
         move_run(tx, run_id, old, new, reason=_run_reason(tx, run_id, new, cancel_reason))
@@ -599,7 +608,8 @@ def skip_task(tx: Transaction, key: TaskKey, reason: Reason) -> None:
 
 
 # Finds a dependency (`need`) in the same call that would have blocked the task (`own`), if its `when` were `success`.
-# A dependency does not block if it succeeded, if its skip is planned, or if it failed with `may_fail`.
+# The conditions, in order: the task has another `when`, `need` did not succeed, the task lists it, it is not a
+# non-blocking skip, it is in the same call, and it is not a failure that `may_fail` turns into a success.
 _UNMET_NEED = """
 SELECT 1 FROM task AS own JOIN task AS need USING (run_id)
 WHERE run_id = ? AND own.position = ? AND own.run_when != 'success' AND need.state != 'succeeded'

@@ -6,12 +6,14 @@ Terms used below:
 
 - A "stranger" is the external contributor who caused an untrusted run, such as the author of a fork's pull request.
 - A remote run executes a working tree that a user has uploaded with `pistage run --remote`.
-- A task with `call` runs another pipeline. The tasks of that pipeline are the members of the call.
+- A task with `call` runs another pipeline. The tasks of that pipeline are the members of the call. A call can be
+  repeated for several values, its "items". Its "template tasks" are then copied for each item during the run.
+- `plan.refused(reason)` returns a plan without tasks, whose run is recorded as failed.
 - A "move" is a task's change of state, and a task's "demand" is what it requires of an agent.
 - A task is "late" if the leader must evaluate it during the run, for example to expand its matrix. It is "due" once the
   leader can do so.
-- A run's `identity` is the SHA-256 of the registered action that it runs, or NULL. It guards against cache poisoning:
-  a run whose identity no longer matches shares no caches.
+- A run's `identity` is the SHA-256 of the registered action that it runs, or NULL. It guards against cache poisoning,
+  because it shows whether the run really executes that action's text.
 """
 
 from __future__ import annotations
@@ -70,9 +72,9 @@ SELECT *, {IDENTITY_OF_ACTION} FROM (SELECT {", ".join(f"? AS {name}" for name i
 """
 _INSERT_TASK = f"INSERT INTO task ({', '.join(_TASK_COLUMNS)}) VALUES ({', '.join('?' * len(_TASK_COLUMNS))})"
 # Links the run ?3 to the repository ?1, and stores in ?2 whether the run needs approval.
-# `IDENTITY_IN_DOUBT` is normally NULL, so the run keeps its `identity`. If the Git provider has not confirmed that ?1
-# is still the repository that was added, it is a word such as 'unconfirmed'. That matches no action, so the run shares
-# no caches.
+# The subquery `IDENTITY_IN_DOUBT` reads the repository ?1 too. It is normally NULL, so the run keeps its `identity`. If
+# the Git provider has not confirmed that ?1 is still the repository that was added, it is a word such as 'unconfirmed'.
+# That matches no action, so the run shares no caches.
 _MARK_RUN = f"""
 UPDATE run SET repository_id = ?1, needs_approval = ?2, identity = COALESCE({IDENTITY_IN_DOUBT}, identity) WHERE id = ?3
 """
@@ -109,8 +111,8 @@ class Origin(Frozen):
     project: str
     owner: str
     known_by: tuple[str, ...] = ()  # the creators of the API token that the owner used
-    source: str
-    trigger: Trigger = field(default_factory=Trigger)
+    source: str  # the text of the pipeline file
+    trigger: Trigger = field(default_factory=Trigger)  # its `nominal` is the scheduled time, if there is one
     schedule_id: str | None = None
     timezone: str | None = None  # the schedule's time zone, if the trigger has a scheduled time
     is_untrusted: bool = False
@@ -141,11 +143,12 @@ class Origin(Frozen):
 
 def submit(tx: Transaction, command: c.SubmitRun) -> dict[str, object]:
     """Create a run. A repeated request returns the original result and creates no second run."""
-    made, is_new = _make_once(tx, command, (command.plan,), (c.NewRun(run_id=command.run_id, plan=0),))
+    run = c.NewRun(run_id=command.run_id, plan=0)  # `plan` is an index into the batch's plans
+    made, is_new = _make_once(tx, command, plans=(command.plan,), runs=(run,))
     run_id, number = made[0]
     if command.schedule and is_new:
         note_schedule(tx, run_id, command.schedule)
-    if command.repository_id and is_new:
+    if command.repository_id and is_new:  # only a manual run of a commit names its repository
         note_manual_start(tx, run_id)
     if (remote := command.plan.remote) is not None and is_new:
         tx.db.execute(_MARK_REMOTE_RUN, (remote.repository_id, run_id))
@@ -262,11 +265,11 @@ def _publish_run(tx: Transaction, origin: Origin, run_id: str, number: int, draf
         else:  # the draft lacks the task's slot in its concurrency group, which `announce` reads from the database
             announce(tx, run_id, task.position)
     tasks_with_rows = draft.plan.tasks[: len(draft.tasks)]  # template tasks come last in a plan, and get no rows
-    calls.link(tx, run_id, enumerate(tasks_with_rows))
+    calls.link(tx, run_id, enumerate(tasks_with_rows))  # ties the members of each call to that call
     tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
     for kind, fields in draft.events:
         tx.record_text(run_id, kind, fields)
-    commit_statuses.claim(tx, origin.project, run_id, draft.plan.git)
+    commit_statuses.claim(tx, origin.project, run_id, draft.plan.git)  # this run now decides the commit's status
     task_results.note_run(tx, run_id, draft.plan)
     schedule_results.note_run(tx, run_id, draft.plan)
     deployments.note_run(tx, run_id, draft.plan)
@@ -276,8 +279,9 @@ def _publish_run(tx: Transaction, origin: Origin, run_id: str, number: int, draf
         schedule_results.run_ended(tx, run_id, draft.state, mark_due_afters(tx, run_id))
         notices.run_ended(tx, run_id)
     elif draft.plan.fingerprints:  # the pipeline uses `paths` to skip tasks whose files are unchanged
-        # The run may skip a deployment, and only test what an earlier run has deployed (the "kept" deployment). If a
-        # newer deployment has replaced that one in the meantime, those tests are cancelled.
+        # Suppose that `deploy` is skipped as unchanged, but a later task `smoke` still runs. It then tests what an
+        # earlier run has deployed, the "kept" deployment. If that has been replaced already, `smoke` is cancelled. The
+        # reason names no environment or run when the replacement preceded this run.
         stale_tests = deployments.tie_tests_to_kept(tx, run_id, draft.plan)
         if stale_tests:
             cancellation.cancel_unstarted(tx, stale_tests, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
@@ -374,7 +378,7 @@ class _Queued(Frozen, kw_only=False):
 
 
 class Draft(Frozen, kw_only=False):
-    """A template for new runs of one plan: the database rows and events that they all share, computed once."""
+    """The database rows and events that all new runs of one plan share, computed once."""
 
     plan: Plan
     concurrency: Concurrency | None  # the plan's concurrency group, or an override
@@ -392,10 +396,10 @@ class Draft(Frozen, kw_only=False):
         return self.plan.name
 
     def for_time(self, time: ScheduledTime | None) -> Draft:
-        """Return a copy of this template for new runs, with `time` as the scheduled time that the runs represent.
+        """Return a copy of this draft, with `time` as the scheduled time that its runs represent.
 
         The pipeline's tasks are not expanded again, so they must not depend on that time. If `time` is None, the
-        template is returned unchanged.
+        draft is returned unchanged.
         """
         if time is None:
             return self
@@ -526,7 +530,8 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 def _needs_for_transitions(tx: Transaction, plan: Plan) -> Mapping[str, Sequence[str]] | None:
     """Return the argument `needs` of `transitions_of`: the dependencies of each task, or None for its simpler rules.
 
-    The simpler rules are those of command version 1. Later versions use them too, unless a task has `when: failure`.
+    By the simpler rules, every result except success counts as a failure. They are those of command version 1. Later
+    versions use them too, unless a task has `when: failure`.
     """
     has_failure_task = any(task.when is When.FAILURE for task in plan.tasks)
     if not has_failure_task or command_version(tx.db) == versions.FIRST:

@@ -3,6 +3,13 @@
 A private engine is the container engine that a task with `build` steps or `docker: true` uses. A warm builder is such
 an engine that keeps running between attempts. The gateway is the agent's HTTP server through which an engine pulls and
 pushes images.
+
+The task has its own engine if one of its containers is an engine, which `private_engine.engine_of` returns. (That name
+refers to the imported module of the runtimes.) Otherwise it borrows a builder, which the runtime treats as a separate
+attempt, with its own executor and gateway.
+
+An executor is a runtime's object for one attempt. `EngineHost`, `GatewayHost` and `BuilderClient` are its optional
+abilities: to start an engine, to provide a gateway, and to use a builder.
 """
 
 from __future__ import annotations
@@ -48,6 +55,8 @@ class AttemptEngine:
     """The private engine of an attempt. It is started only if the task needs one.
 
     Call `start` and `stop` inside `async with followed()`, which reads the engine's log and serves its image gateway.
+
+    `builds` moves built images and cached layers between the engine and the masters, once it has the gateway.
     """
 
     def __init__(
@@ -98,10 +107,13 @@ class AttemptEngine:
 
     def _default_env(self) -> dict[str, str]:
         """Return the agent's default variables for steps, such as its proxy settings, with none overridden."""
-        return self._defaults.under(own={}, files={})
+        return self._defaults.under(own={}, files={})  # the arguments would take precedence over the defaults
 
     async def start(self, *, is_new: bool) -> None:
-        """Start the engine or reattach to it, and wait until it is ready. Raises ExecutionError on failure."""
+        """Start the engine, and wait until it is ready. Raises ExecutionError on failure.
+
+        If `is_new` is false, the attempt is being resumed, so reattach to its engine.
+        """
         task = self._assign.task
         builder = self._loan.builder if self._loan else None
         if not isinstance(self._executor, EngineHost) or not (builder or private_engine.engine_of(task)):
@@ -124,7 +136,8 @@ class AttemptEngine:
         if isinstance(self._executor, GatewayHost):
             self._gateway = self._executor.gateway()
             if builder is not None:
-                # `start` is the function with which a gateway runs programs in its engine. Here that is the builder.
+                # The attempt serves its own gateway even with a builder. `start` is the function with which a gateway
+                # runs programs in its engine, so it is taken from the builder's gateway.
                 self._gateway.start = builder.gateway.start
             if self.builds is not None:
                 self.builds.connect(self._gateway)
@@ -137,6 +150,7 @@ class AttemptEngine:
             await self._gateway.begin_step(step.id, options)
 
     def after_step(self, step: Step, *, has_failed: bool = False) -> None:
+        """Tell the gateway that a step has ended. After a failed build, a builder is not kept for later attempts."""
         if has_failed and step.build and self._loan:
             self._loan.is_reusable = False
         if self._gateway is not None:
@@ -166,6 +180,7 @@ class AttemptEngine:
             return ()
         with suppress(ExecutionError, TimeoutError):
             async with asyncio.timeout(_CHECK_TIMEOUT_S):
+                # An engine that has exited has a complaint: a message with the end of its log.
                 if (complaint := await self._ready.complaint()) is not None:
                     return (_about_engine(complaint),)
                 if self._assign.task.has_docker and self._assign.layer_cache:
@@ -183,18 +198,19 @@ class AttemptEngine:
         if self._loan is not None:
             has_succeeded = finished is not None and finished.result.state is State.SUCCEEDED
             # BuildKit caches a login with which it has contacted a registry, and the next attempt must not get that.
+            # Only the gateway knows whether the engine got a login, so without a gateway the builder is not kept.
             has_no_cached_login = self._gateway is not None and not self._gateway.has_lent_login
             await self._loan.end(may_stay=has_succeeded and has_no_cached_login)
 
 
 class BuilderLoan:
-    """One attempt's use of a warm builder."""
+    """One attempt's use of a warm builder. `entry` is the agent's record of the attempt, which survives a restart."""
 
     def __init__(self, builders: WarmBuilders, entry: JournalEntry, secrets: AttemptSecrets) -> None:
         self._builders = builders
         self._entry = entry
         self._secrets = secrets
-        self.builder = builders.resume(entry)
+        self.builder = builders.resume(entry)  # the builder that the attempt had before a restart, or None
         self.is_reusable = True
         self._ending = asyncio.Lock()  # an expired lease removes an attempt concurrently
 
@@ -214,7 +230,7 @@ class BuilderLoan:
             self.is_reusable = len(policies) == 1
             key = short_hash(identity, repr(engine.resources), env, policies, self._secrets.fingerprint)
             self.builder = await self._builders.acquire(self._entry, key)
-        self.builder.executor.provisions = executor.provisions
+        self.builder.executor.provisions = executor.provisions  # the CA bundle, and the variables of package installers
         await self.builder.prepare(self._entry)
 
     async def end(self, *, may_stay: bool) -> None:

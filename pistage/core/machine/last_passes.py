@@ -12,14 +12,14 @@ A row of `last_pass` is identified by its repository, ref, project, pipeline, ta
 
 The records are built from two other tables:
 
-- `task_result` has the results that let later runs skip a task. Its column `key` is unrelated to the key above. It is
-  '' in the row for a `paths` filter, which is written when a run is created. Otherwise it is a reuse key, the digest of
-  a task's inputs.
+- `task_result` points to the runs whose results may let later runs skip a task. Its column `key` is unrelated to the
+  key above: for `reuse` it is the digest of the task's inputs, and for `paths` it is ''. The row for `paths` is written
+  when the run is created, so here it only shows that the task has such a filter.
 - `task_key` has a row for each task with `reuse` in a run. Its `patterns` are those of `reuse.paths` that match files.
 
 In the SQL, `planned` is the task as the pipeline file declares it. For a matrix job, that is the matrix task, whose
 position is in the job's column `leg_of`. For any other task, it is the task itself. Plain `?` parameters are always the
-run id and the position of the task that has passed.
+run id and the position of the task that has passed, which together are its `TaskKey`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ _IS_LATEST: Final = f"""
 # - `patterns`: the plan describes each filter in its list `fingerprints`. There, `selecting` has the patterns that
 #   match files in the run's commit.
 # - The JOIN yields the `task_result` rows for `paths` (key '') of the run's ref and file. It takes at most two: that of
-#   the task itself, and that of the whole file (task '').
+#   the task itself, and that of the whole file (task ''). One passing task is thus enough to record the file's filter.
 # - WHERE admits only runs of pushes and pull requests, because `paths` is not checked for other runs.
 _FOR_PATHS: Final = _RECORD.format(
     key="paths",
@@ -81,7 +81,8 @@ WHERE task.run_id = ? AND task.position = ? AND run.git_event IN ('push', 'pull_
 )
 # Records a pass for a task with `reuse`.
 # - The JOIN yields a row only for such a task.
-# - WHERE excludes manual runs, and remote runs, which are untrusted runs of a user's working tree.
+# - WHERE excludes manual runs, and remote runs, which are untrusted runs of a user's working tree. It also excludes
+#   runs without a Git context, whose `git_event` is NULL.
 # - A run without a repository is recorded only if the task has patterns. Any other run must satisfy `_IS_LATEST`.
 _FOR_REUSE: Final = _RECORD.format(
     key="reuse.paths",
@@ -113,7 +114,7 @@ WHERE excluded.run_id > last_pass.run_id
 # - ?3 is the ref whose records are trimmed. NULL selects the ref of the run.
 # - The jobs of the matrix `test` have names that start with "test:". These are exactly the names between "test:" and
 #   "test;", because `;` is the next character after `:`.
-# - `LIMIT -1 OFFSET n` selects all rows after the first n.
+# - `LIMIT -1 OFFSET n` selects all rows after the first n. Here n is twice the number of jobs that a matrix may have.
 # - `CROSS JOIN` is an ordinary join that makes SQLite read `task` and `run` first.
 _OLDEST_JOBS: Final = f"""
 DELETE FROM last_pass WHERE (repository_id, ref, project, pipeline, task, key) IN (
@@ -126,7 +127,8 @@ DELETE FROM last_pass WHERE (repository_id, ref, project, pipeline, task, key) I
   ORDER BY pass.run_id DESC, pass.task, pass.key LIMIT -1 OFFSET {2 * limits.LEGS_MAX})
 """
 # For the upgrade: a `{source}` for `_RECORD`, with the successful results that earlier releases stored.
-# - The LEFT JOINs add the result's task, if it has one, and that task's matrix, if it is a matrix job.
+# - The LEFT JOINs add the result's task, if it has one, and that task's matrix, if it is a matrix job. Unlike above,
+#   `planned` is NULL for any other task, so `_ADOPT` then takes the name from the result.
 # - WHERE keeps the results of a repository that are stored under their run's own ref. The task must have succeeded, or
 #   the run if there is no task.
 # - `{}` becomes `= ''` to select the results for `paths`, or `!= ''` for those of `reuse`.
@@ -169,7 +171,7 @@ def record(tx: Transaction, task: TaskKey) -> None:
 
 def trim(tx: Transaction, matrix: TaskKey) -> None:
     """Delete the oldest records of a matrix's jobs, if there are far more than one run can have."""
-    own_ref = None
+    own_ref = None  # in `_OLDEST_JOBS`, NULL selects the ref of the run
     tx.db.executemany(_OLDEST_JOBS, [(matrix.run_id, matrix.position, ref) for ref in (own_ref, ANY_REF)])
 
 

@@ -3,8 +3,9 @@
 Tasks are grouped into bands (see `Band`), which take turns. The most urgent band goes first (`Band.level`: the priority
 of queue and run, plus one point per minute without a placement, so that no band starves). Ties go to the band whose
 user has reserved the smallest share of the cluster (fair share), then to the one that was served longest ago. Within a
-band, the oldest run goes first, and within a run the task with the longest path (see `hints`). If projects are
-isolated, each project offers its first band, and these take turns regardless of run priorities.
+band, the oldest run goes first. Within a run, the task goes first that led the longest chain of work in earlier runs
+(its `hint`). If projects are isolated, each project offers its first band, and these take turns regardless of run
+priorities.
 
 A task for which no agent has capacity is passed over, so that small tasks fill the gaps that large ones leave. After
 `KEEP_AFTER_MS`, an agent is reserved for such a task until enough of it is free. The same applies within a project's
@@ -18,7 +19,13 @@ Terms in the identifiers:
 - A gate is the concurrency group that tasks must pass.
 - A line is a queue of the tasks that have the same band, shape and gate. `band.lines[shape][gate]` is one line, and
   `shape.lines` is the set of a shape's lines. `view.joined` lists the lines that have just gained tasks.
-- To "keep" an agent or a quota is to reserve it for a starving task.
+- A `Place` is the sort key of a queued task, not a placement. `line.first` is the place of the line's first task.
+- An `entry` is the record of a queued task. It has no line until the time from which the task may start.
+- A shape "suits" an agent that meets its requirements. It "fits" if the agent is also available and has room now.
+- `placing` is a queue's strategy: "spread" prefers the emptiest agent, and "pack" the fullest.
+- A task was `tried_on` the agents of its earlier attempts. It was `returned_by` the agent that handed its latest
+  attempt back to the queue, and `refused_by` those that did so with a refusal.
+- To "keep" an agent or a quota is to reserve it for a starving task. `view.keeping_due` is when to look for these next.
 - `view.held` has the shapes that a project's quota holds back.
 - A gang is a set of tasks that must share an agent, for example for a volume. Once that agent is chosen, it is the
   `pin` of their shapes.
@@ -90,7 +97,7 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
 
     The cost depends on the changes since the last pass, not on the number of queued tasks.
     """
-    expired = view.advance(now)
+    expired = view.advance(now)  # also puts the delayed tasks whose time has come into their lines
     placements = _place_on_kept_agents(view, now)
     if now >= view.keeping_due:  # the following checks are slower, so they run only every few seconds
         view.keeping_due = now + _KEEP_LOOK_EVERY_MS
@@ -98,7 +105,8 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
         placements += _place_on_low_disk_agents(view, now, most - len(placements))
         _keep_agents_for_starving_tasks(view, now)
         _keep_quota_for_starving_tasks(view, now)
-    view.due.update(dict.fromkeys(view.held.released()))  # the shapes that have enough quota again
+    # Add the shapes that have enough quota again. `view.due` is a dict that serves as an ordered set.
+    view.due.update(dict.fromkeys(view.held.released()))
     turns = _Turns(view, now)
     ranked_max = view.fleet.ranked + _RANKED_AT_ONCE_MAX  # `ranked` counts the rankings of all passes so far
     while len(placements) < most and view.fleet.ranked < ranked_max:
@@ -139,7 +147,8 @@ def _preferred(view: View, entry: QueuedTask, line: WaitingLine, best: AgentLoad
         return best
     want = line.shape.demand.resources
     placing = line.band.queue.placing
-    # The rank is worse for an agent whose GPUs the task would waste, or that is shared. The id only breaks ties.
+    # The rank is worse for an agent whose GPUs the task would waste, or that is not dedicated to certain projects. The
+    # id only breaks ties.
     last_rank, last_load, _last_id = last.score(want, placing)
     best_rank, best_load, _best_id = best.score(want, placing)
     is_as_good = last_rank == best_rank and last_load == best_load
@@ -197,7 +206,7 @@ class _Turns:
             if len(self._bands) == 1:  # there is no other project to take turns with
                 return line
             turn = self._turn_among_projects(line.band)
-            if turn > tuple(stored_turn):  # the project's rank has dropped since it was pushed
+            if turn > tuple(stored_turn):  # the project's turn has moved back since it was pushed
                 heapreplace(self._projects, (*turn, self._next_number(), project))
             else:
                 return line
@@ -212,7 +221,7 @@ class _Turns:
         while bands:
             *stored_turn, _, band = bands[0]
             turn = self._turn_of(band)
-            if turn > tuple(stored_turn):  # the band's rank has dropped since it was pushed
+            if turn > tuple(stored_turn):  # the band's turn has moved back since it was pushed
                 heapreplace(bands, (*turn, self._next_number(), band))
                 continue
             line = self._first_of(band)

@@ -7,7 +7,7 @@ input in `step.given`. These methods remove inputs, so a call whose result is un
 
 - `step.source` returns an input as written, with its `${{ }}` expressions.
 - `step.text` returns it with the expressions evaluated, and `step.lines` returns it as a list.
-- `step.ignore` drops inputs.
+- `step.ignore` drops the inputs that its first argument lists. The second argument is the reason that the user sees.
 
 `step.word` converts text with expressions to shell text for use in double quotes. `step.need` adds a tool to the job.
 `step.provide` defines the action's outputs for later steps. `step.say` tells the user how the result differs from the
@@ -17,7 +17,14 @@ action.
 condition for the matrix jobs that run it. It `is_unconditional` if, in addition, all matrix jobs run it.
 
 Versions are mappings from the number of a matrix job to its version. `step.scope.jobs` has those numbers. The version
-"*" means any.
+"*" means any. `step.scope.texts` evaluates text with expressions to such a mapping, and `step.scope.template` converts
+it to a Pistage template. `step.scope.term` returns its value, a `KnownTerm` if that is known before the run.
+
+`step.job` is the task being built. Its `tools` come from conda-forge, and its `toolchains` are the official images of
+languages. `set_up` names those of either kind that an action has set up explicitly.
+
+`cache_downloads(step, "pnpm", "cache_dependency_path")` adds a package manager's cache, or none if the name is "". The
+last argument is the input that names the lock files.
 
 `filled` replaces the placeholders in a script with the step's inputs. `<args>` is the input `args`, `<work-dir:.>` has
 the default `.`, and `<workdir?cd >` puts `cd ` before the value if the input is given.
@@ -211,7 +218,7 @@ def _take_tool(step: ActionStep, name: str, versions: Mapping[int, str]) -> None
     """Add a tool with shortened versions, such as 3.12 for 3.12.1, unless that gives two matrix jobs the same one."""
     depth = 1 if name in _MAJOR_ONLY else 2
     short = {job: series_of(name, one.strip(), depth) for job, one in versions.items()}
-    exact = {job: series_of(name, one.strip(), 3) for job, one in versions.items()}
+    exact = {job: series_of(name, one.strip(), depth=3) for job, one in versions.items()}  # major.minor.patch
     stay_distinct = len(set(short.values())) == len(set(exact.values()))
     _record_version(step, name, short if stay_distinct else exact)
 
@@ -237,14 +244,15 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
     _take_language(step, language, versions, is_installed_by_script=bool(script_version))
     asked = step.text("cache")
     # setup-go caches unless `cache` is false. For the other actions, `cache` names a package manager.
-    cache_downloads(step, "go" if language == "go" and asked != "false" else asked, "cache-dependency-path")
+    package_manager = "go" if language == "go" and asked != "false" else asked
+    cache_downloads(step, package_manager, "cache-dependency-path")
     return _install_script(step, language, script_version) if script_version else ""
 
 
 def _version_for_script(step: ActionStep, language: str, versions: Mapping[int, str]) -> str:
     """Return the version that a script must install because conda-forge lacks it, or "" if no script is needed.
 
-    Raise `VariesError` if the answer differs between the matrix jobs.
+    Raise `VariesError` if the answer differs between the matrix jobs. The step is then converted once for each answer.
     """
     if language not in _INSTALLED:
         return ""
@@ -420,12 +428,18 @@ def _beam(step: ActionStep) -> str:
 
 
 def _rust(step: ActionStep, default: str = "") -> str:
-    """Set up Rust from conda-forge if that is enough. Otherwise use the official image, and return a rustup script."""
+    """Set up Rust from conda-forge if that is enough. Otherwise use the official image, and return a rustup script.
+
+    The action's own version can name the toolchain, as in `dtolnay/rust-toolchain@stable`.
+
+    `rust_channel` returns the version that the repository's toolchain file selects, or its second argument if there is
+    no such file.
+    """
     toolchain = step.source("toolchain") or default or step.version
     term = step.scope.term(toolchain)
     # The toolchain of each matrix job. If it is known only during the run, rustup is left to check it.
     names = term.texts.values() if isinstance(term, KnownTerm) else []
-    step.provide({"name": term} if step.is_unconditional else {})
+    step.provide({"name": term} if step.is_unconditional else {})  # a step that is skipped sets no output
     if not all(re.fullmatch(r"stable|beta|nightly[\d-]*|1\.[\d.]+", one) for one in names):
         raise NotConvertedError(f"this toolchain is not converted: install it with rustup in the image {RUST_IMAGE}")
     options = {"--component": step.text("components"), "--target": f"{step.text('targets')},{step.text('target')}"}
@@ -458,10 +472,11 @@ def _needs_rustup(step: ActionStep, toolchains: list[str], options: str) -> bool
     """
     job = step.job
     has_toolchain_file = _has_toolchain_file(step)
-    may_have_other_toolchain = "rust" in job.set_up or job.is_read_later("toolchain")  # from an earlier or later step
+    # Either an earlier step has set up Rust, or a later step mentions the word "toolchain".
+    may_have_other_toolchain = "rust" in job.set_up or job.is_read_later("toolchain")
     if may_have_other_toolchain or not step.is_unconditional:
         return True
-    file_needs_rustup = rust_channel(job, "*") == ""  # "" is a toolchain that only rustup can install
+    file_needs_rustup = rust_channel(job, default="*") == ""  # "" is a toolchain that only rustup can install
     if file_needs_rustup or (has_toolchain_file and len(set(toolchains)) > 1):
         return True
     is_stable = all(re.fullmatch(r"stable|1\.[\d.]+", one) for one in toolchains)
@@ -472,7 +487,7 @@ def _needs_rustup(step: ActionStep, toolchains: list[str], options: str) -> bool
 
 
 def _has_toolchain_file(step: ActionStep) -> bool:
-    return rust_channel(step.job, "none") != "none"  # the default is returned only if the repository has no such file
+    return rust_channel(step.job, default="none") != "none"  # the default is returned only without such a file
 
 
 def _rust_of_actions_rs(step: ActionStep) -> str:

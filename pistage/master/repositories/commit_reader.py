@@ -44,13 +44,15 @@ class CommitReader(Frozen):
     # Pull requests that were open at the previous poll. One of them may be merged during this poll.
     were_open: tuple[ObservedHead, ...] = ()
     distrust: UntrustedRules = field(default_factory=UntrustedRules)  # the branches and authors that are untrusted
-    is_rereading: bool = False  # no ref has moved, so only a missing commit is fetched
+    # No ref has moved, as when only a pull request's title was edited. Only a missing commit is then fetched.
+    is_rereading: bool = False
     finds_base_commits: bool = False  # look up the merge bases of pull requests; set once all masters can store them
 
     async def with_commits(self, move: HeadMove) -> HeadMove:
         """Add to the update of a branch the commits that it brings, in addition to its new tip.
 
-        Everyone who merged one of them then counts as having started the run. The new tip must be in the mirror.
+        Everyone who merged one of them then counts as having started the run, which may bar them from approving it.
+        `has_more_commits` marks the list as incomplete. The new tip must be in the mirror.
         """
         is_branch_update = move.ref.startswith(BRANCHES) and move.before and move.after
         if self.at_forge is None or not is_branch_update:
@@ -59,7 +61,7 @@ class CommitReader(Frozen):
             found = await self.mirror.log(move.before, move.after, limits.PUSH_COMMITS_MAX + 1)
         except GitError:  # a forced push replaced a commit that this master never fetched
             return replace(move, has_more_commits=True)
-        commits = tuple(commit for commit, _, _ in found if commit != move.after)
+        commits = tuple(commit for commit, _author, _subject in found if commit != move.after)
         return replace(move, commits=commits, has_more_commits=len(found) > limits.PUSH_COMMITS_MAX)
 
     def facts_of(self, event: RepositoryEvent, move: HeadMove) -> GitFacts:
@@ -81,7 +83,8 @@ class CommitReader(Frozen):
             url="" if forge is None else forge.url,
             commit_url="" if forge is None else forge.commit_url(move.after),
         )
-        # For a pull request, the user who pushed its branch, not the one who opened it.
+        # Trust also depends on who pushed the commit. For a pull request, the sender may be the user who opened it, so
+        # look up who pushed its branch. An entry of None must not fall back to the sender: it becomes "", for unknown.
         pusher = self.senders.get(event.git_ref, facts.sender)
         return self.distrust.marked(facts, pusher or "")
 
@@ -99,7 +102,7 @@ class CommitReader(Frozen):
         skips_fetch = (is_tag or self.is_rereading) and await self.mirror.has(event.commit)
         if not skips_fetch:
             await self.mirror.fetch(event.git_ref)
-        text = await self.mirror.text_of(event.commit)
+        text = await self.mirror.text_of(event.commit)  # its message and author; None if the object is no commit
         if text is None:
             return []
         files = await self.mirror.definitions_of(event.commit)
@@ -160,23 +163,26 @@ class CommitReader(Frozen):
         Its `is_fork` is set if the branch contains code from any fork.
         """
         # With no pull requests, `queued_in` only tests whether the ref has the name of a merge queue branch.
-        if self.at_forge is None or merge_queue.queued_in(event.git_ref, {}) is None:
+        if self.at_forge is None or merge_queue.queued_in(event.git_ref, pull_requests={}) is None:
             return None
         pulls = self._pull_requests()
-        about = merge_queue.queued_in(event.git_ref, pulls)
-        if about is None or about.is_fork:
-            return about
-        base = self.seen.get(BRANCHES + about.base)
+        queued = merge_queue.queued_in(event.git_ref, pulls)
+        if queued is None or queued.is_fork:
+            return queued
+        # The pull request itself is not from a fork, but one ahead of it in the queue may be. Those have queue branches
+        # of their own, whose tips are among the commits that this branch adds to its base.
+        base = self.seen.get(BRANCHES + queued.base)
         if base is None:  # the origin of the code cannot be checked, so assume a fork
-            return replace(about, is_fork=True)
+            return replace(queued, is_fork=True)
         added = await self.mirror.commits_between(base.commit, event.commit)
-        return replace(about, is_fork=merge_queue.has_code_of_fork(added, self.seen, pulls))
+        return replace(queued, is_fork=merge_queue.has_code_of_fork(added, self.seen, pulls))
 
     async def _has_marked_code(self, event: RepositoryEvent, queued: PullRequest) -> bool:
         """Return whether a merge queue branch contains code from a pull request that counts as untrusted under the
         repository's settings.
         """
-        # Reuse the test for code of forks, by presenting exactly the untrusted pull requests as forks.
+        # `has_code_of_fork` looks for code from pull requests with `is_fork`. In these copies, that flag means
+        # "untrusted by the settings" instead, so the same function finds their code.
         pulls = {n: replace(one, is_fork=self.distrust.covers(one)) for n, one in self._pull_requests().items()}
         if not any(one.is_fork for one in pulls.values()):
             return False

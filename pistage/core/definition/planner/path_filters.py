@@ -3,9 +3,12 @@
 This module uses these terms:
 
 - A task's fingerprint is a hash of its definition, together with its `paths` patterns. A filter on the whole pipeline
-  has a fingerprint too, with `WHOLE_FILE` in place of a task name.
+  has a fingerprint too, with `WHOLE_FILE` in place of a task name, and with one hash for each task.
 - A task's sources are the tasks from which it gets files or outputs.
 - An earlier result holds if neither the task nor its sources have changed since, in their definitions or their files.
+  Such a result is either a pass, or records that the task's runtime condition was false. A failure never holds.
+- A deployment's tests are the tasks that need it, directly or indirectly, up to the next deployment. In the chain
+  staging -> smoke -> production, the only test of `staging` is `smoke`.
 - A call is a task with the key `call`, which adds the tasks of another pipeline to the run.
 - A failure handler (`When.FAILURE`) runs only after a failure. It does not force its file sources or its call to run.
 - A task's `late` values are its runtime expressions.
@@ -87,11 +90,12 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
 def with_changed_tasks(plan: Plan, found: Sequence[Fingerprint], names: Container[str]) -> tuple[Fingerprint, ...]:
     """Return the fingerprints `found`, plus those that the tasks with the key `changed` need.
 
-    `names` are the tasks that have this key. Each of them that runs gets a fingerprint, so that later runs can find
-    its result.
+    `changed` is another filter, which skips a task if the push changes no matching file. `names` are the tasks that
+    have this key. Each of them that runs gets a fingerprint, so that later runs can find its result.
 
-    A task whose `unchanged_since` names an earlier commit does not run, but waits for its result at that commit. It
-    gets no fingerprint, because its new result would replace the result that it waits for.
+    That skip must not hide an earlier failure. If the task has not passed since an earlier commit, the planner stores
+    that commit in `unchanged_since`. The task does not run, and its outcome depends on its result at that commit. It
+    gets no fingerprint, because its new result would replace that one.
     """
     assert plan.git is not None, "only the plan of a commit has fingerprints"
     waiting = {task.name for task in plan.tasks if task.unchanged_since not in {"", plan.git.commit}}
@@ -139,6 +143,7 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
     marked = (
         replace(one, relies_on=skipped[one.task].run_id) if one.task in skipped else one for one in plan.fingerprints
     )
+    # A skipped task waits for nothing, so the tasks that need it take over its dependencies.
     return replace(plan, tasks=with_needs_past_skipped(tasks), fingerprints=tuple(marked))
 
 
@@ -158,7 +163,7 @@ def _with_unchanged_jobs(
 
     A matrix must still run all its jobs if another task gets its data, if it is a deployment, or if it tests one.
     """
-    sources = flow.all_sources_of(flow.tasks)
+    sources = flow.all_sources_of(flow.tasks)  # every task that gives data to another
     needs_all_jobs = sources.union(tests.keys(), *tests.values())
     return [
         one if one.name in needs_all_jobs else replace(one, unchanged_jobs=unchanged_jobs.get(one.name))
@@ -180,6 +185,7 @@ def _skipped_tasks(
     A deployment that runs forces its tests to run, and a task of a call forces the call's other tasks. The results of
     forced tasks are dropped, which may force further tasks to run, so this repeats until nothing changes.
     """
+    # The candidates for a skip: they have a filter, and their result that holds is a pass.
     passed = {name for name in holding.keys() & filters.keys() if holding[name].has_passed}
     while True:
         skipped = {name: holding[name] for name in _without_needed_sources(plan, flow, filters, holding, passed)}
@@ -223,9 +229,9 @@ def _without_needed_sources(
 
     Two kinds of task are needed, and so are all of their sources:
 
-    1. A task that has a fingerprint, but no earlier result that holds.
-    2. A task that gives files to a task outside `passed`, which may run. It counts only if it might otherwise be
-       skipped, either by its own filter or as described in `_may_run_without`.
+    1. A task that has a fingerprint, but no earlier result that holds. It is not in `passed`, but its sources may be.
+    2. A `source` that gives files to a `user` outside `passed`, which may run. This applies only if the source might
+       otherwise be skipped, either by its own filter or as described in `_may_run_without`.
     """
     needed = {one.task for one in plan.fingerprints} - holding.keys() - {WHOLE_FILE}
     file_transfers = (
@@ -345,7 +351,7 @@ def _digest_with_sources(
 
 
 def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
-    """Hash a task's planned definition, so that path filters can detect whether it changed between runs.
+    """Hash a task's planned definition, its volumes and networks, and the patterns of the filters `paths`.
 
     The commit id is masked. Otherwise a task that tags an image with the commit id would differ in every commit and
     never be skipped. `gang` is left out too. It only names the group of tasks with which this one shares an agent.

@@ -13,6 +13,15 @@ output that can hold any string, and so could inject code. `has_given_text` says
 `is_strict` is true when a run is planned, and false in lint. Lint tolerates what it cannot know: parameters without a
 value (`renderer.needed`) and actions that were not found (`library.missing`). `renderer.matrix.is_needed` is unrelated:
 it means that the task still has placeholders for matrix values, and will be planned again for each variant.
+
+The jobs of a matrix usually share one plan. If a key needs a matrix value during planning, the task instead gets a
+"variant", a separately planned copy, for each combination of the values that such keys read.
+
+"Late" means evaluated during the run. A task's `late` values are its runtime expressions, such as
+`{{ .needs.build.outputs.image }}`. `scope.late` holds the names that such expressions may read.
+
+Two keys skip a task by its files. `paths` compares them with the last run that passed (`_use_after_paths`), and
+`changed` looks only at what the push or pull request changes (`_task_if_changed`).
 """
 
 from __future__ import annotations
@@ -87,15 +96,18 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     sizes = PlanSizeCounter(library)
     sizes.check(definition)
     check_indentation(definition)
-    admitted = validate_run_inputs(definition.inputs, given, report, renderer)
-    given = _with_free_text_marked(definition, admitted, library, renderer)
+    validated_inputs = validate_run_inputs(definition.inputs, given, report, renderer)
+    given = _with_free_text_marked(definition, validated_inputs, library, renderer)
     given = renderer.with_upstream(definition.node, definition.with_, given)  # adds `.after`, if the file reads it
     given = renderer.with_time(definition.node, definition.with_, given)  # adds `.schedule`, if the file reads it
+    # Templates are rendered in `scope`, which adds the defaults under the file's `with`.
     scope = renderer.defaults(definition.with_, given, report, "with of the definition", definition.node.get("inputs"))
     scope = replace(scope, late=RuntimeNames())
     _warn_of_hidden_names(definition, scope)
     concurrency = _concurrency(definition, scope, renderer, library)
+    # `may_share`: all masters support storing the parameters that a task's steps share only once.
     expander = Expander(library, renderer, PlanBudget(may_share=renderer.may_share))
+    # `decide_when` is `evaluate_when`, but also records the condition in `renderer` for later checks.
     verdict = decide_when(definition.when, scope, renderer, report)
     use = CallSite(definition=definition, scope=scope, when=verdict.when).skipped(verdict.skip_reason)
     graph = JoinedPipelines()
@@ -113,7 +125,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     _check_effects(definition, tasks, scope, renderer)
     steps = (step for task in tasks for step in task.steps())
     if given.has_given_text and any(step.compat is Compat.GITHUB for step in steps):
-        reject_env_injection(definition.inputs, admitted, report)
+        reject_env_injection(definition.inputs, validated_inputs, report)
     if definition.events is not None and definition.events.paths is not None:
         graph.paths[WHOLE_FILE] = definition.events.paths
     return PlanParts(
@@ -156,19 +168,19 @@ def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
     expander = replace(
         calls.expander, volumes={}, networks={}, action_uses=[], declared_in={}, storage_users=StorageUsers()
     )
-    use = expander.settled(use)
+    use = expander.settled(use)  # reads the file's top-level settings
     groups = (
         _with_action(_with_outputs(_with_paths(one, use)), library, definition.report) for one in definition.groups
     )
     group_of = {group.name: group for group in groups}
     tasks_by_group = _plan_calls(calls, use, group_of, needs)
     plain_groups = [group for group in group_of.values() if group.call is None]
-    changed = ChangedFiles(library.commit)
+    files_for_paths = ChangedFiles(library.commit)
     matcher = _matcher_of(use, library)
     tasks = tuple(
         _task_if_changed(
             expander,
-            _unless_unchanged(use, group, changed),
+            _use_after_paths(use, group, files_for_paths),
             group,
             [group_of[one] for one in needs[group.name]],
             use.when,
@@ -304,13 +316,13 @@ def _with_action(group: TaskSource, library: Library, report: DocumentReport) ->
     step = group.steps[0]
     if step.dep is None:
         return group
-    action = library.definition_of(step.dep, report, (), step.remote)
+    action = library.definition_of(step.dep, report, chain=(), remote=step.remote)
     if action is None:
         return replace(group, has_matrix_of_action=None)
     return replace(group, has_matrix_of_action=len(action.groups) == 1 and action.groups[0].matrix is not None)
 
 
-def _unless_unchanged(use: CallSite, group: TaskSource, changed: ChangedFiles) -> CallSite:
+def _use_after_paths(use: CallSite, group: TaskSource, changed: ChangedFiles) -> CallSite:
     """Mark `use` as skipped if no changed file matches the task's `paths`, unless those depend on its matrix."""
     paths = None if group.paths is None or has_matrix_values(group.paths.patterns) else group.paths
     return use.skipped(use.skip_reason or changed.reason_to_skip(paths))
@@ -418,7 +430,7 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
     )
     names = replace(
         names,
-        with_runs=frozenset(one.name for one in needed if has_key(one.wait, "runs")),
+        with_runs=frozenset(one.name for one in needed if has_key(one.wait, "runs")),  # they wait for other runs
         calls=frozenset(one.name for one in needed if one.call is not None),
         unknown_calls=frozenset(name for name, artifacts in _artifacts_of(needed).items() if artifacts is None),
     )
@@ -467,15 +479,15 @@ def _one_task(
         return Task(name=group.name, body=SequenceBlock(children=()), contexts=(), refusal=builder.todos[0])
     skip_reason = use.skip_reason or expanded.verdict.skip_reason
     scope = replace(use.scope, is_skipped=skip_reason is not None)
-    if not builder.takes_matrix:
+    if not builder.takes_matrix:  # otherwise the matrix is that of the task's action
         builder.matrix = matrix_of(group, scope, use.definition.report, expander.renderer)
-    builder.settle_constraints()
+    builder.settle_constraints()  # adds the agent labels that steps with a runtime `when` require
     body = SequenceBlock(name=group.name, children=expanded.children)
     contexts = with_default_for_tools(builder.contexts, body.steps())
-    if _knows_memory_limit(expander):
+    if _knows_memory_limit(expander):  # warn if `retry.memory` has no limit to raise
         check_growth(use.definition.report, expanded.settings.retry, group.name, contexts)
-    steps = () if expander.library.missing else tuple(body.steps())
-    kept = FilesReader(use.definition.report, expander.renderer, scope, steps=steps).of_group(
+    steps = () if expander.library.missing else tuple(body.steps())  # a missing action leaves some steps unknown
+    file_keys = FilesReader(use.definition.report, expander.renderer, scope, steps=steps).of_group(
         group.artifacts, group.files, group.reports, _artifacts_of(needed)
     )
     matrix, late_lists = builder.matrix
@@ -484,7 +496,7 @@ def _one_task(
         name=group.name,
         body=body,
         contexts=contexts,
-        needs=tuple(use.scope.late.needs or ()) if use.scope.late is not None else (),
+        needs=_needs_in(use.scope),
         when=expanded.verdict.when or when or When.SUCCESS,
         skip_reason=skip_reason,
         services=tuple(builder.services.values()),
@@ -492,10 +504,10 @@ def _one_task(
         constraints=tuple(builder.constraints),
         resources=reservation_of(body, contexts, builder.services.values()),
         outputs=group.outputs,
-        artifacts=kept.artifacts,
-        files=kept.files,
-        reports=kept.reports,
-        late=() if skip_reason else (*late_lists, *_late_values(builder, expanded.verdict), *kept.late),
+        artifacts=file_keys.artifacts,
+        files=file_keys.files,
+        reports=file_keys.reports,
+        late=() if skip_reason else (*late_lists, *_late_values(builder, expanded.verdict), *file_keys.late),
         matrix=_with_limits(matrix, group, use.definition.report),
         may_fail=group.may_fail,
         names_env=names_env(body.steps()),  # whether a step may use $PISTAGE_ENV
@@ -507,11 +519,19 @@ def _one_task(
         task, group.concurrency, scope, use.definition.report, renderer=expander.renderer, default_group=full_name
     )
     task = with_wait(task, group, scope, expander, use.definition.report)
+    # These two change only a task whose steps all `publish`, and a task with `build` or `docker`, respectively.
     task = without_containers(task, use.definition.report, group.node, has_split=group.split is not None)
     task = with_engine(task, expanded.settings.workspace, use.definition.report, group.node)
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
     task = _with_reuse_and_split(task, group, expander, use.definition.report, builder)
     return _skipped_without_an_image(task) if expander.renderer.is_strict else task
+
+
+def _needs_in(scope: Scope) -> tuple[str, ...]:
+    """Return the names of a task's dependencies, which `_in_group` has recorded in its `scope`."""
+    if scope.late is None:
+        return ()
+    return tuple(scope.late.needs or ())
 
 
 def _knows_memory_limit(expander: Expander) -> bool:

@@ -1,7 +1,8 @@
 """Builds the message that assigns an attempt to an agent, with resolved runtime expressions and input files.
 
 An agent rejects an assignment with a field that it does not know. A newer field is therefore set only if the agent
-supports its feature (`_supports`), and is otherwise omitted or emulated.
+supports its feature (`_supports`), and is otherwise omitted or emulated. One feature can cover several fields: `FACTS`
+includes the run's URL, and `TAGS` includes reporting the digests of images.
 
 `row` is always a row of `_ASSIGNMENTS`, whose comment explains the columns. A `call` with a matrix adds the called
 pipeline's tasks once for each combination of values. `task.item` tells these copies ("items") apart.
@@ -108,7 +109,10 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
 
 
 async def _with_actor_of_retry(snapshot: Snapshot, assign: wire.Assign, row: Row) -> wire.Assign:
-    """In a retry, make the user who started the retry the triggering actor of the steps with `compat: github`."""
+    """In a retry, set GITHUB_TRIGGERING_ACTOR in the steps with `compat: github` to the user who started the retry.
+
+    A run without a commit, and a task with `reuse`, are left unchanged.
+    """
     if not row["retry_of"] or assign.git is None or assign.task.reuse is not None:
         return assign
     actor = await login_of(snapshot, row["project"], assign.git.repository, row["owner"])
@@ -159,11 +163,13 @@ async def _with_build_storage(snapshot: Snapshot, assign: wire.Assign, row: Row)
     task = assign.task
     # Whether all masters and this agent support storing layers and images.
     can_store = bool(row["has_images"]) and _supports(row["info"], Feature.STORED_IMAGES)
-    if task.renews_layers and not can_store:
+    if task.renews_layers and not can_store:  # `--fresh` sets the flag, so that the task replaces its cached layers
         # An older agent does not know this flag. Giving it no data root has the same effect: it rebuilds every layer.
         return replace(assign, task=replace(task, renews_layers=False))
     if any(step.build and step.build.cache.text != "false" for step in task.steps()):
         assign = replace(assign, layer_cache=await _fetch_layer_cache(snapshot, assign))
+    # The tasks that need this one, each as the `name` by which it refers to this task, and its own plan (`spec`).
+    # Images are stored if such a task can learn their names, and must be runnable if it starts a container from one.
     dependents = await image_queries.dependents(snapshot, assign.attempt_id) if can_store else []
     return replace(
         assign,
@@ -176,7 +182,7 @@ async def _with_build_storage(snapshot: Snapshot, assign: wire.Assign, row: Row)
 async def _fetch_layer_cache(snapshot: Snapshot, assign: wire.Assign) -> str:
     """Return the name of an attempt's data root, which is shared by the tasks that write to the same layer caches.
 
-    Return "" if the run may not store caches; see `store_cache`. The name changes when the run's branch or tag is
+    Return "" if the run may not store caches; see `_CACHING_RUN`. The name changes when the run's branch or tag is
     deleted and created again, or when its layers are removed, so that the agent then starts with an empty data root.
     """
     if (run := await snapshot.row(_CACHING_RUN, (assign.run_id,))) is None:
@@ -205,18 +211,18 @@ async def _used_volumes(snapshot: Snapshot, row: Row, assign: wire.Assign) -> tu
     """
     if row["runs_without_volumes"]:
         return ()
-    wanted = mounted_volumes(_task_from(row["spec"]).containers)
+    own_volumes = mounted_volumes(_task_from(row["spec"]).containers)
     used = set[str]()
     external = {one.name for one in _plan_from(row["plan"]).volumes if one.is_external}
     for spec, started in await snapshot.rows(_STARTED_STEPS, (assign.run_id, row["gang"])):
-        if used == wanted:
+        if used == own_volumes:
             break
         task = _task_from(spec)
         step_ids = json.loads(started)
         contexts = [task.context_of(step) for step in task.steps() if step.id in step_ids]
         if contexts:
             # Tasks in different items of a call share only external volumes.
-            shared = wanted if task.item == assign.task.item else wanted & external
+            shared = own_volumes if task.item == assign.task.item else own_volumes & external
             used |= shared & mounted_volumes([*contexts, *task.services])
     # The assignment has the project's own names for external volumes.
     pairs = zip(_plan_from(row["plan"]).volumes, assign.volumes, strict=True)
@@ -242,10 +248,13 @@ def _supports(info: str, feature: Feature) -> bool:
 
 # One row for each queued attempt in a JSON list of ids, in that order.
 # - `checks_volumes`, `has_service_logs`, `has_digests` and `has_images`: all masters support that feature.
+# - `fence`: the attempt's fencing token, which reports about the attempt must carry.
+# - `spec`: the task's plan as JSON. For a matrix job without a plan of its own, `SPEC` takes that of its matrix.
 # - `nominal`: the scheduled time, if a schedule created the run.
 # - `late`: the values of the task's runtime expressions. `demand`: its requirements. `info`: the agent's `AgentInfo`.
 # - `decided_by` and `inputs`: who approved the task, and with which values. A matrix job uses its matrix's approval.
 # - `runs_without_volumes`: the task's volumes were lost, but it is a cleanup task, which runs anyway.
+#   `FATAL_VOLUME_LOSS` is NULL unless the loss keeps the task from running.
 # - `has_walls`: projects are isolated from each other.
 # - `is_never_held`: a failed step must not be paused for debugging, because the task has `may_fail`, or because an
 #   earlier pause of the task ended in failure or expired.
@@ -296,6 +305,8 @@ def _assignment(row: Row) -> wire.Assign:
     if row["is_untrusted"]:
         task = with_shared_mounts_read_only(task, plan.volumes)
     plan, task = _with_dates_for_older_agent(plan, task, row["info"])
+    # A matrix job may have its matrix's plan, and with it the wrong name. Only the leader needs `concurrency`.
+    named_task = replace(task, name=row["task_name"], concurrency=None)
     return wire.Assign(
         attempt_id=row["id"],
         fence=row["fence"],
@@ -304,7 +315,7 @@ def _assignment(row: Row) -> wire.Assign:
         run_name=row["name"],
         number=row["number"],
         cluster_id=row["cluster_id"] or "",
-        task=with_shared_parameters(replace(task, name=row["task_name"], concurrency=None)),
+        task=with_shared_parameters(named_task),  # a plan stores these once per task; agents expect them in each step
         matrix=texts_of(loads(row["matrix"] or "{}")),
         networks=plan.networks,
         volumes=plan.volumes,
@@ -338,7 +349,8 @@ def _without_fields_of_leader(task: Task) -> Task:
 def _with_dates_for_older_agent(plan: Plan, task: Task, info: str) -> tuple[Plan, Task]:
     """Add the run's date variables to the task, if the agent that `info` describes is too old to set them itself.
 
-    An agent with `DATES` can set them. It needs `DAYS` if the run's logical date differs from its scheduled date.
+    An agent with `DATES` can set them. It needs `DAYS` if the run's logical date differs from its scheduled date. It
+    needs `DATED_REUSE` to set them for a task with `reuse`, which may get only the variables that its steps mention.
     """
     if plan.scheduled is not None and not _supports(info, Feature.DAYS if plan.scheduled.day else Feature.DATES):
         task = with_date_exported(task, plan.scheduled)

@@ -5,6 +5,8 @@ while `tests.failed` and `annotations.count` have the full numbers. A contradict
 success of its task.
 
 In the SQL, a unary `+` only keeps SQLite from using an index on that column, and `leg_of` is the matrix of a job.
+`task.may_fail` is NULL unless the task has that key. `{OF_LATEST_ATTEMPTS}` includes the keyword FROM, and `{SPEC}` is
+a task's plan. `@reads_details` lets a query also read a run whose history was compacted.
 """
 
 from __future__ import annotations
@@ -34,7 +36,8 @@ from pistage.value import Frozen
 
 _TASKS_MAX: Final = 20
 _NOT_A_TEST: Final = ""  # the `test_id` of a contradiction
-# The id of the latest attempt of `task`. If the task kept or reused a result, `ORIGINAL_TASK` is the task that ran.
+# The id of the latest attempt of `task`. `ORIGINAL_TASK` is the pair (run id, position) of the task that really ran.
+# That is a task of an earlier run if a retry carried its result over, or if the result was reused.
 _LATEST_ATTEMPT: Final = f"""
 (SELECT id FROM attempt WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1)
 """
@@ -47,6 +50,7 @@ AND test_report.attempt_id = {_LATEST_ATTEMPT}
 #: - ?1 is the run's id.
 #: - ?2 is the name of one task, or NULL for all tasks.
 #: - If ?3 is true, only the tasks that made the run fail are chosen. These are failed or lost, and have no `may_fail`.
+#:   AND binds more tightly than OR, so `NOT ?3` waives both conditions.
 _CHOSEN: Final = """
 task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
 AND (NOT ?3 OR +task.state IN ('failed', 'lost') AND NOT COALESCE(task.may_fail, 0))
@@ -87,7 +91,8 @@ _CONTRADICTIONS: Final = f"""
 SELECT task.name, item.key, item.value {OF_LATEST_ATTEMPTS} CROSS JOIN json_each(summary, '$.contradictions') AS item
 WHERE {_CHOSEN} ORDER BY task.position, item.key LIMIT {limits.RUN_PROBLEMS_MAX}
 """
-# A matrix is left out if any of its jobs has failed, because those jobs are listed instead.
+# The failed tasks, those with `may_fail` last. Two kinds are left out, because their parts are listed instead:
+# a call that only repeats the failure of one of its tasks (`HAS_OWN_STATE`), and a matrix with a failed job.
 _FAILED_TASKS: Final = f"""
 SELECT name, position, reason, may_fail FROM task WHERE {_CHOSEN} AND +state IN ('failed', 'lost') AND {HAS_OWN_STATE}
 AND position NOT IN (SELECT leg_of FROM task WHERE run_id = ?1 AND leg_of IS NOT NULL AND +state IN ('failed', 'lost'))
@@ -113,7 +118,7 @@ _FRAMES: Final = re.compile(r"\n[ \t]+at ")  # starts a line of a stack trace, s
 
 
 class FailureCounts(Frozen):
-    """The tasks that have failed a run, and their distinct failed tests, each with the first names."""
+    """How many tasks made a run fail, and how many distinct tests failed in them. Only the first few are named."""
 
     tests: int
     test_names: tuple[str, ...]
@@ -135,7 +140,7 @@ def _chosen(run_id: str, task: str | None = None, *, only_failing: bool = False)
 
 @reads_details
 async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None) -> RunProblems:
-    """Return the problems in the latest attempt of each task, or of `task`, and the number that exceed a limit.
+    """Return the problems in the latest attempt of each task, or of `task`. `omitted` counts those that did not fit.
 
     Contradictions come first, then errors, warnings and notices. Within a severity, failed tasks come first.
     """
@@ -150,8 +155,9 @@ async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None)
 
     # A test that fails in several tasks counts once, both in the total and among the listed problems.
     test_count = int(await snapshot.value(_DISTINCT_TESTS, chosen))
-    repeated_count = sum("same_as" in one for one in items)
-    listed_count = len(rows) - repeated_count
+    shared_test_count = sum("same_as" in one for one in items)
+    # Count `rows`, not `items`: the totals include no contradictions, and a dropped duplicate is not an omission.
+    listed_count = len(rows) - shared_test_count
     failed = await snapshot.rows(_FAILED_TASKS, chosen)
     annotation_count = int(await snapshot.value(_ANNOTATIONS, chosen))
     return {
@@ -184,10 +190,11 @@ async def failure_counts(snapshot: Snapshot, run_id: str) -> FailureCounts:
 async def contradictions(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[Problem]:
     """Return a warning for each report that contradicts the success of its task."""
     problems: list[Problem] = []
+    # A summary's `contradictions` maps the code of each contradiction to its details, which arrive as JSON text.
     for name, code, text in await snapshot.rows(_CONTRADICTIONS, _chosen(run_id, task)):
         found = codec.from_json_or_none(Contradiction, text)
         if found:
-            problem = _problem(name, {"severity": "warning", "message": contradiction_text(code, found)}, None)
+            problem = _problem(name, {"severity": "warning", "message": contradiction_text(code, found)}, commit=None)
             problems.append(problem | {"code": code})
     return problems
 

@@ -4,7 +4,11 @@ A policy has two sets of limits: one for logs, and one for the history, which is
 pipeline's trusted and untrusted runs are counted separately. The argument `is_untrusted` selects one of the two groups,
 or both if it is None, which `COALESCE(? = is_untrusted, 1)` expresses in SQL.
 
-The table `retained_total` has one row for each such group, with the totals of its finished, unpinned runs. SQL triggers
+Logs are "dropped", and runs are "removed". `usage` and `oldest` serve the limits for logs, and `history` and
+`oldest_runs` serve those for the history. `IS_SUBJECT_TO_RETENTION` selects the finished, unpinned runs whose logs have
+not been dropped. Both kinds of query return `EndedRun`, whose `is_read` means "still in use, so do not delete it".
+
+The table `retained_total` has one row for each trust group, with the totals of its finished, unpinned runs. Triggers
 keep it up to date. Most queries are defined directly below the function that runs them.
 """
 
@@ -92,7 +96,7 @@ async def exceeding(
     totals = await snapshot.rows(_HISTORY_TOTALS if is_history else _LOG_TOTALS)
     for project, name, is_untrusted, runs, output_bytes, oldest_finished_at in totals:
         policy = settings.of((project, name))
-        limits = policy.history if is_history else policy
+        limits = policy.history if is_history else policy  # a policy's top-level fields are its limits for logs
         if limits is None:
             continue
         is_too_old = limits.age_ms is not None and oldest_finished_at + limits.age_ms <= now
@@ -108,7 +112,8 @@ async def exceeding(
 # the index on the expression `_IS_UNTRUSTED`.
 _OF_TOTAL: Final = f"run.project = total.project AND run.name = total.name AND {_IS_UNTRUSTED} = +total.is_untrusted"
 # Both queries return the project, the pipeline, `is_untrusted`, the number of runs, the bytes of their logs (0 for the
-# history), and when the oldest of those runs finished.
+# history), and when the oldest of those runs finished. For logs, the oldest run is the one that finished first. For the
+# history, it is the one that was created first, which has the lowest id.
 _LOG_TOTALS: Final = f"""
 SELECT project, name, is_untrusted, runs_with_logs, output_bytes, (
   SELECT run.finished_at FROM run INDEXED BY run_to_drop WHERE {_OF_TOTAL} AND {IS_SUBJECT_TO_RETENTION}
@@ -136,6 +141,7 @@ async def usage(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | 
 
 # TOTAL instead of SUM: the sizes that agents report could overflow an integer.
 _COUNTED = "SELECT TOTAL(runs_with_logs) AS runs, TOTAL(output_bytes) AS output_bytes FROM retained_total"
+#: The number and the size of the logs that remain of one pipeline, and of a whole project.
 KEPT: Final = f"{_COUNTED} WHERE project = ? AND name = ?"
 KEPT_OF_ALL: Final = f"{_COUNTED} WHERE project = ?"
 
@@ -159,7 +165,12 @@ async def oldest(
     ]
 
 
-#: `is_read` means that another run still needs the logs. Fill the `{}` with `_of_trust`, here and in `OLDEST_RUNS`.
+#: The parameters are the project, the pipeline, the finish time and run id to start after, and the page size. `{{}}`
+#: leaves a `{}` that the caller fills with `_of_trust`, here and in `OLDEST_RUNS`. `is_read` is true in these cases:
+#:
+#: - `ARE_LOGS_NEEDED`: a pinned or unfinished run has taken over one of the run's tasks, or a rollback may need it.
+#: - `IS_REUSED`: a run that still has its own logs has reused one of the run's results.
+#: - `_IS_RESUMED`: a retry may resume from the run's checkpoints.
 OLDEST: Final = f"""
 SELECT run.id, run.finished_at, run.output_bytes, {ARE_LOGS_NEEDED} OR {IS_REUSED} OR {_IS_RESUMED} AS is_read
 FROM run WHERE run.project = ? AND run.name = ? AND {IS_SUBJECT_TO_RETENTION}
@@ -195,11 +206,11 @@ async def oldest_runs(
 #: The parameters are the current time, the project, the pipeline, the run id to start after, and the page size.
 #: `is_needed` is true in any of these cases:
 #:
-#: - `IS_SHOWN`: a later run shows tasks of this run.
+#: - `IS_SHOWN`: a later run shows tasks of this run, because it carried them over in a retry or reused their results.
 #: - `IS_FOLLOWED`: an `after` trigger is still due.
 #: - `_HAS_PENDING_NOTICE`, `IS_UNPOSTED`: a notification or the final commit status is still to be sent.
 #: - `_IS_RESUMED`: a retry may resume from the run's checkpoints.
-#: - `IS_RELEASE`: the run is a release of an environment.
+#: - `IS_RELEASE`: a rollback may need the run, because it has a part in one of an environment's latest deployments.
 #: - `KEPT_UNTIL`: one of the run's artifacts is to be kept beyond the current time.
 OLDEST_RUNS: Final = f"""
 SELECT run.id, run.finished_at,

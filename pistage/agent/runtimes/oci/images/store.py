@@ -13,7 +13,14 @@ Terms used here:
 - An image is "given" to an attempt if the attempt holds the image and is also authorized to use it.
 - A "grant" is the record, kept only in memory, that certain credentials have pulled an image.
 - A "packed" image comes from an image archive in the agent's settings, or was built on this agent.
-- A "pinned" reference names an image by its digest, such as `alpine@sha256:…`.
+- A "pinned" reference names an image by its digest, such as `alpine@sha256:…`. A packed image is pinned by its id.
+- An image has two digests. `contents.id` is that of its configuration. `configuration.digest`, despite its name, is
+  that of the manifest to which the image's name resolved, and is the one in a pinned reference.
+- The "gateway" is the agent's HTTP server that acts as a registry for the container engine of a task with `build` or
+  `docker`. `ImageFiles` caches the manifests and compressed layers that it serves.
+
+`ensure` is the main entry point. Four other methods look for a local image. `is_there` also gives it to an attempt,
+whereas `has`, `id_of` and `find_local` change nothing. Only the last two also find images that need credentials.
 """
 
 from __future__ import annotations
@@ -83,6 +90,7 @@ _LAYERS_AT_ONCE: Final = 4
 _GRANTS_MAX: Final = 4096  # beyond this, the oldest is dropped and its credentials are checked again
 _TIDY_EVERY_S: Final = 600.0
 _REMOVALS_AT_ONCE: Final = 100
+_ANONYMOUS: Final = None  # in place of registry credentials
 #: By this age the kernel has usually written a layer to disk, so syncing is cheap.
 _SYNC_AFTER_S: Final = 60.0
 
@@ -108,7 +116,8 @@ class ImageStore:
     assign the new `Privileges` object to that attribute.
     """
 
-    # These two belong to the `ImageSource` protocol. The images are on this machine, and each one's origin is known.
+    # These two belong to the `ImageSource` protocol. The images are on this machine. `untraced` would list those that
+    # are not known to come from a registry, but this store knows each one's origin.
     is_remote = False
     untraced: Container[str] = ()
 
@@ -131,7 +140,7 @@ class ImageStore:
         self._grants: dict[bytes, None] = {}
         self._has_changed = asyncio.Event()
         self._known_digests = KnownDigests()
-        self.tags = TagResolver(self, settings.pull)
+        self.tags = TagResolver(self, settings.pull)  # pins tags by the pull policy, through `find_local` and `look_up`
         self.gateway = GatewayStore(settings, ArchivedImages(self._archives, self.tags), self._files, self._registries)
 
     async def open(self, background: asyncio.TaskGroup | None = None) -> None:
@@ -222,14 +231,14 @@ class ImageStore:
             if record is None or self._assembled(record.contents) is None:
                 return ""
         except (RegistryError, OSError) as error:
-            raise failed_pull(name, str(error), None) from None
+            raise failed_pull(name, str(error), _ANONYMOUS) from None
         return with_digest(name, record.contents.configuration.digest)
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Resolve a tag in its registry and return a pinned reference. An image in an archive takes precedence.
 
         `local` is the result of `find_local` for the same name. `on_answer` is called as soon as the registry reports a
-        digest other than that of `local`.
+        digest other than that of `local`. The caller then stops applying its timeout for the lookup.
         """
         if local and await self._find_packed(parse_reference(name)) is not None:
             return local
@@ -318,7 +327,7 @@ class ImageStore:
             packed = await self._find_packed(reference)
             record = self._directory.image(reference)
         except (RegistryError, OSError) as error:
-            raise failed_pull(name, str(error), None) from None
+            raise failed_pull(name, str(error), _ANONYMOUS) from None
         if packed is not None:
             contents, _source = packed
             return contents
@@ -326,7 +335,7 @@ class ImageStore:
 
     async def ask_registry(self, name: str) -> None:
         """Raise `RegistryError` unless the registry offers the image anonymously. No layer is downloaded."""
-        await self._registries.contents(parse_reference(name), self._platform, None)
+        await self._registries.contents(parse_reference(name), self._platform, _ANONYMOUS)
 
     async def tidy(self, *, bytes_max: int | None = None, now: float | None = None) -> None:
         """Free disk space in the image cache, so that the cache takes at most `bytes_max` bytes.
@@ -421,7 +430,7 @@ class ImageStore:
             if image is not None:
                 return image
         log.info("image=%s pull", reference)
-        self.progress_of(reference).begin()
+        self.progress_of(reference).begin()  # covers the wait for the manifest; `_fetch` resets it for the layers
         contents, repository = await self._registries.contents(reference, self._platform, auth)
         image = await self._fetch(holder, reference, contents, repository)
         async with self._directory.locked():
@@ -518,7 +527,7 @@ class ImageStore:
             if is_from_source and await source.offers(layer):
                 progress.sizes.pop(layer.diff_id, None)  # it is not downloaded, so the progress does not count it
                 return known.disk_bytes
-        async with self._directory.workplace() as files:
+        async with self._directory.workplace() as files:  # a temporary directory to unpack into
             order = UnpackOrder(
                 directory=os.fspath(files),
                 digest=layer.digest,

@@ -24,8 +24,12 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.problem_queries import OF_LATEST_ATTEMPTS
 from pistage.value import Frozen
 
-# Whether a run's results are usable: it had no debug shell, and it is trusted unless the new run is untrusted too.
-_COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"  # ?4 is true if the new run is untrusted
+# The next four fragments are parts of `_LAST`, where `result` is a row of `task_result`, and `run` is its run. The
+# parameters are: ?1 the repository's id, ?2 the ref, ?3 the pipeline file, and ?4 whether the new run is untrusted.
+# Within `EXISTS`, `task` ranges over the tasks of that run, and hides the `task` that `_LAST` joins.
+#
+# Whether a run counts as evidence: it had no debug shell, and it is trusted unless the new run is untrusted too.
+_COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"
 # Whether `task` belongs to `result`. A task's result covers that task and its matrix jobs. The result of a whole file
 # covers every task: its `position` is NULL, so the comparison is NULL, and the outer COALESCE turns that into true.
 _BELONGS_TO_RESULT: Final = "COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1)"
@@ -36,14 +40,14 @@ EXISTS (SELECT 1 FROM task WHERE task.run_id = result.run_id AND {IS_REPLACED}
 """
 # Whether a task of the result has a report that contradicts its success. This is shown as a warning, which would
 # disappear if the next run skipped the task. A task is skipped only if its definition is among the result's
-# `definitions`, so `_LAST` prevents the skip by returning an empty list there.
+# `definitions`, so `_LAST` prevents the skip by returning an empty list there. The result still counts as passed.
+# `OF_LATEST_ATTEMPTS` is a FROM clause. It joins each task with its latest test report, which has the `summary`.
 _IS_CONTRADICTED: Final = f"""
 EXISTS (SELECT 1 {OF_LATEST_ATTEMPTS} WHERE task.run_id = result.run_id
         AND json_type(summary, '$.contradictions') NOTNULL
         AND {_BELONGS_TO_RESULT})
 """
-# The latest result of each task. ?1 is the repository's id, ?2 the ref, ?3 the pipeline file, and ?4 whether the new
-# run is untrusted. The result of a whole file joins no task, so COALESCE takes the state of the run for it.
+# The latest result of each task. The result of a whole file joins no task, so COALESCE takes the state of its run.
 _LAST: Final = f"""
 SELECT result.task, result.run_id, run.name || '#' || run.number AS title, result.commit_id,
   IIF({_IS_CONTRADICTED}, '[]', result.definitions) AS definitions,
@@ -64,7 +68,7 @@ WHERE task.run_id = ? AND task.state != 'succeeded'
 AND NOT (task.state = 'skipped' AND (task.is_skip_planned OR task.run_when = 'failure'))
 """
 # The parameters are the repository's id, the ref, a project and a pipeline name. The last two apply only to working
-# trees, whose repository id and ref are ''.
+# trees. These all have '' as their repository id and ref, so only the project and the pipeline tell them apart.
 _LAST_PASSES: Final = """
 SELECT pipeline, task, key, run_id, commit_id, patterns FROM last_pass
 WHERE repository_id = ? AND ref = ? AND (ref != '' OR (project, pipeline) = (?, ?))
@@ -90,7 +94,7 @@ class LastPass(Frozen):
 async def last_passes(
     snapshot: Snapshot, repository_id: str, git: GitFacts, key: str, *, tree: tuple[str, str] = ("", "")
 ) -> list[LastPass]:
-    """Load the commits at which a repository's tasks last succeeded, in order to skip unchanged tasks.
+    """Load the commits at which a repository's tasks last succeeded, to detect patterns that no longer match files.
 
     `git` is the Git context of the new run, and `key` is the filter that asks: "paths" or "reuse.paths". Successes on
     the new run's ref come first, then successes on the default branch, then successes on any ref. Each group is ordered
@@ -124,8 +128,8 @@ async def last_results(
     `git` is the Git context of a new run, and names the pipeline file and the ref. Results come from that ref. A task
     without a result there gets its result from the default branch.
 
-    `stands_for` lists other refs for which the new run's result also counts. A task is omitted if a later run on one of
-    those refs needed the task and the task did not pass.
+    The run for a push can also serve the branch's pull requests, whose refs are then in `stands_for`. A task is omitted
+    if a later run on one of those refs needed the task and the task did not pass.
     """
     found = await results_of_ref(snapshot, repository_id, BRANCHES + git.default_branch, git)
     found |= await results_of_ref(snapshot, repository_id, git.ref, git)
@@ -151,6 +155,7 @@ async def results_of_ref(snapshot: Snapshot, repository_id: str, ref: str, git: 
             title=row["title"],
             commit=row["commit_id"],
             definitions=frozenset(json.loads(row["definitions"])),
+            # The second condition catches a matrix that succeeded although one of its jobs failed with `may_fail`.
             has_passed=bool(row["has_passed"]) and row["task"] not in unsuccessful[row["run_id"]],
             was_not_needed=bool(row["was_not_needed"]),
             unsuccessful=unsuccessful[row["run_id"]],

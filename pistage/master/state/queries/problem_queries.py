@@ -5,8 +5,8 @@ while `tests.failed` and `annotations.count` have the full numbers. A contradict
 success of its task.
 
 In the SQL, a unary `+` only keeps SQLite from using an index on that column, and `leg_of` is the matrix of a job.
-`task.may_fail` is NULL unless the task has that key. `{OF_LATEST_ATTEMPTS}` includes the keyword FROM, and `{SPEC}` is
-a task's plan. `@reads_details` lets a query also read a run whose history was compacted.
+`task.may_fail` is NULL unless the task or its call may fail. `{OF_LATEST_ATTEMPTS}` includes the keyword FROM, and
+`{SPEC}` is a task's plan. `@reads_details` lets a query also read a run whose history was compacted.
 """
 
 from __future__ import annotations

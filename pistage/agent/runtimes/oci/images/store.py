@@ -20,7 +20,7 @@ Terms used here:
   `docker`. `ImageFiles` caches the manifests and compressed layers that it serves.
 
 `ensure` is the main entry point. Four other methods look for a local image. `is_there` also gives it to an attempt,
-whereas `has`, `id_of` and `find_local` change nothing. Only the last two also find images that need credentials.
+whereas `has`, `id_of` and `find_local` change nothing. `has` ignores images that were pulled with credentials.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ the external contributor of an untrusted run, and is empty for a trusted run.
 Checkouts that run at the same time share the Git server's answers. `answers.fetch` sends a request, such as for the
 list of tags, unless this checkout or a concurrent one already provides the answer.
 
+`mirrors.held` locks a mirror for one checkout. `mirror.history` fetches commits from the server. `mirror.known` returns
+the same history from the cache alone, or None if a commit is missing.
+
 Each mirror has a `LastCheckout`: a copy on disk of the files and the `.git` data of its previous checkout. `move_to`
 updates that copy by writing only what has changed, and `add_to` then adds its files to the new checkout.
 """
@@ -61,7 +64,9 @@ class _Part(Frozen):
     """One repository that a checkout has to fetch: the run's main repository or a submodule.
 
     `url` is the submodule's URL, or "" for the main repository. `redirects` lists the URLs of the HTTP redirects
-    followed so far. `prefix` is the repository's directory in the checkout, such as "vendor/lib/", or "" at the top.
+    followed so far. Only the fetch follows them: `.git` and relative submodule URLs use `url`.
+
+    `prefix` is the repository's directory in the checkout, such as "vendor/lib/", or "" at the top.
     """
 
     commit: str
@@ -129,7 +134,7 @@ class ServerSource:
             pull_request=number,
             default_branch=git.default_branch,
         )
-        with self._answers.joined() as answers:
+        with self._answers.joined() as answers:  # from now on, other checkouts' answers reach this one too
             work = _Collection(checkout, files, [top], answers, self._mirrors.connections)
             if assign.task.reuse is not None:
                 work.patterns = assign.task.reuse.paths
@@ -145,7 +150,7 @@ class ServerSource:
         try:
             try:
                 async with (
-                    running(_prefetch_tag_list(work, part, access)),
+                    running(_prefetch_tag_list(work, part, access)),  # in the background, until the block ends
                     self._mirrors.held(access, is_submodule=part.is_submodule) as mirror,
                 ):
                     return await _add(work, part, mirror, access)
@@ -155,7 +160,7 @@ class ServerSource:
             failure = _failure_of(error, part, access)
             is_outage = await _is_outage(error, access.remote, part.commit, work.url)
             raise (ProviderOutageError(failure.reason) if is_outage else failure) from None
-        return await self._collect_part(assign, work, part)
+        return await self._collect_part(assign, work, part)  # reached only after an allowed redirect
 
 
 def _redirected(work: _Collection, part: _Part, access: CheckoutAccess, redirect: RedirectError) -> _Part:
@@ -209,14 +214,15 @@ async def _check_out(
     """Bring the mirror and its `LastCheckout` to the commit of `part`. Return its history, refs and files."""
     history = await _fetch_history(work, part, mirror, access)
     refs = await _fetch_refs(work, part, mirror, access) if work.needs_refs(part) else NamedRefs.of(b"")  # no refs
-    try:
+    try:  # add the refs that point into the history, and download any annotated tags that the mirror lacks
         history = await mirror.with_refs(access.remote, history, refs)
     except TransferError:  # a tag may have changed since it was listed
         if (newer := await _fetch_changed_refs(part, mirror, access, refs)) is None:
             raise
         refs = newer
         history = await mirror.with_refs(access.remote, history, refs)
-    # A submodule gets a local copy of its default branch. For the main repository, `refs` names no default branch.
+    # A submodule gets a local copy of its default branch. For the main repository, `refs.default_branch` is "", so
+    # there is no `tip`.
     if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):
         history = replace(history, refs={**history.refs, BRANCHES + refs.default_branch: tip})
     listed = await mirror.git("ls-tree", "-r", "-t", "-l", "-z", part.commit)
@@ -230,7 +236,8 @@ async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, access:
     """Fetch the commits that a checkout needs from the Git server into the agent's cached repository.
 
     Return a description of that history. If the server is unreachable, a shallow checkout uses the commits that are
-    already cached, provided that none is missing.
+    already cached, provided that none is missing. The depth of the whole checkout decides that, not that of `part`, so
+    it also applies to a submodule with full history.
     """
     fetch = partial(mirror.history, access.remote, part.commit, part.depth, part.pull_request)
     try:
@@ -273,7 +280,7 @@ async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, access: Ch
     if the run is for a tag that the cached list lacks.
     """
     if (listed := await _fetch_tag_list(work, part, access)) is not None:
-        return await mirror.keep_refs(listed)
+        return await mirror.keep_refs(listed)  # parses the list, and saves it for `last_refs`
     ask_git = partial(mirror.fetch_refs, access.remote, with_default_branch=part.is_submodule)
     try:
         return await work.answers.fetch(GitQuestion.TAGS_BY_GIT, access, ask_git, is_submodule=part.is_submodule)
@@ -309,7 +316,7 @@ async def _follow_submodules(
     if not commits:
         return {}
     parent = part.url or access.remote.url
-    forge = access.forge_url
+    forge = access.forge_url  # the provider's home page, for converting SSH URLs to HTTP
     if access.stranger and not part.is_submodule:
         # The contributor controls this commit's `.gitmodules`, so only the default branch's decides what is allowed.
         named = await mirror.submodules_of_default_branch(access.remote)
@@ -373,4 +380,4 @@ def _failure_of(error: ExecutionError | PistageError, part: _Part, access: Check
 def _masked(text: str, remote: GitRemote) -> str:
     """Mask the credentials in `text`, since a server may have echoed them in its response."""
     masks = Masks(filter(None, (remote.password, remote.authorization.removeprefix("Basic "))))
-    return masks.in_text(text, is_cut=True)
+    return masks.in_text(text, is_cut=True)  # `is_cut` also masks part of a secret in a truncated text

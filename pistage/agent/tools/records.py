@@ -3,7 +3,7 @@
 A package is "named" if the pipeline lists it in `tools`. A step gets the programs of named packages only, not those of
 their dependencies.
 
-A package "extends" another if both must be installed in the same environment. For example, `numpy` extends `python`.
+A package "extends" another if it must be installed into the other's environment. For example, `numpy` extends `python`.
 
 The path patterns below match files relative to the environment's root.
 """
@@ -24,7 +24,7 @@ LANGUAGES: Final = frozenset({PYTHON, "nodejs", "openjdk", "ruby", "go", "rust",
 _WITH_INSTALLERS: Final = frozenset({PYTHON, "nodejs"})
 #: A tool that depends on Node.js or Java uses the step's `node` or `java`, if that version is new enough. This maps
 #: the package of each of these languages to its program.
-_BORROWED: Final = {"nodejs": "node", "openjdk": "java"}
+_LANGUAGE_PROGRAMS: Final = {"nodejs": "node", "openjdk": "java"}
 _JAVA: Final = "openjdk"
 _PROGRAM: Final = re.compile(r"bin/([^./][^/]*)")
 _ACTIVATION: Final = re.compile(r"etc/conda/activate\.d/([^/]+\.sh)")
@@ -54,7 +54,7 @@ class PackageRecord(Frozen):
     version: str
     build: str = ""
     depends: tuple[str, ...] = ()
-    constrains: tuple[str, ...] | None = None
+    constrains: tuple[str, ...] | None = None  # like `depends`, for packages that need not be installed
     files: tuple[str, ...] = ()
 
     @property
@@ -66,13 +66,14 @@ class PackageRecord(Frozen):
 class ToolFacts(Frozen):
     """The facts that decide whether a tool must share an environment with other packages.
 
-    A tool whose facts all have their default values is "plain", and always gets an environment of its own.
+    A tool whose facts all have their default values is "plain", and never moves into another's environment. Others may
+    still join it, as `numpy` joins the plain `python`.
     """
 
     is_library: bool = False  # it has no programs, or has modules for Python
     extends: tuple[str, ...] = ()  # the packages that it extends; for a library, these are always languages
-    shared_libraries: tuple[str, ...] = ()  # its files in `lib`
-    has_headers: bool = False
+    shared_libraries: tuple[str, ...] = ()  # its `.so` files in `lib`, which Python modules may have to load
+    has_headers: bool = False  # C headers; it then shares an environment with any tool that `reads_headers`
     reads_headers: bool = False  # a C compiler or pkg-config, which search only their own environment
 
     @property
@@ -102,9 +103,11 @@ class InstalledPackages:
             # It is a library. If it adds files to a language's directories, it extends that language. Otherwise it
             # extends the languages that it depends on or constrains.
             related = [*record.needs, *map(_package_in, record.constrains or ())]
-            languages = LANGUAGES.intersection(extended) or LANGUAGES.intersection(related)
+            languages = LANGUAGES.intersection(extended)
+            if not languages:
+                languages = LANGUAGES.intersection(related)
             return ToolFacts(is_library=True, extends=tuple(sorted(languages)), shared_libraries=shared)
-        # Maven and Gradle run tests on the Java of their environment, so they must be installed with a named Java.
+        # Every tool that needs Java extends it, because some, such as Maven, run tests on their environment's Java.
         if _JAVA in record.needs:
             extended.append(_JAVA)
         return ToolFacts(
@@ -126,6 +129,9 @@ class InstalledPackages:
     def arrangement(self, named: Collection[str], engines: Mapping[str, str]) -> Iterator[str]:
         """Yield the instructions for arrange.sh as a flat sequence, in which each verb is followed by its value.
 
+        The script gives each named package a directory with only its own programs, its version and its activation
+        scripts, which set environment variables.
+
         For example: "package", "jq", "version", "jq-1.7-h0", "language", "", "program", "jq". The verbs after `package`
         describe that package.
 
@@ -133,7 +139,7 @@ class InstalledPackages:
         If either is named, the sequence ends with the verb `installers`, and a verb `dependency` for each program that
         only a dependency provides. The script moves those programs out of `bin`.
 
-        `engines` has the versions of Node.js that the package.json of a named package accepts.
+        `engines` has, by named package, the Node.js versions that the field `engines` of its package.json accepts.
         """
         for package in named:
             record = self._records[package]
@@ -208,13 +214,13 @@ def _language_of(record: PackageRecord, engine: str) -> str:
 
     Return "" if the package needs neither Node.js nor Java. `engine` is the range from its package.json, or "".
     """
-    for package, language in _BORROWED.items():
+    for package, program in _LANGUAGE_PROGRAMS.items():
         if package in record.needs:
             # Prefer `engine`. Conda-forge's ranges may be too strict, because they include the version of the language
-            # with which the package was built.
+            # with which the package was built. All of those ranges must hold, so the highest lower bound counts.
             ranges = [one.removeprefix(package) for one in record.depends if _package_in(one) == package]
             major, minor = oldest_version(engine) if engine else max(map(oldest_version, ranges))
-            return f"{language} {major} {minor}"
+            return f"{program} {major} {minor}"
     return ""
 
 

@@ -2,14 +2,17 @@
 
 The scheduler keeps queued tasks in "lines". All tasks of a line have the same:
 
-- shape: their project and their requirements on an agent. A shape with a `pin` is tied to one agent.
+- shape: their project and their requirements on an agent. A shape with a `pin` is tied to one agent, so
+  more agents would not help it.
 - band: their project, user, queue and priority.
-- gate: the concurrency groups that their run and they themselves must pass.
+- gate: the concurrency group of their run (`gate.group`), their own (`gate.task_group`), and whether their runs have
+  begun (`gate.is_begun`).
 
 A line is sorted by "places". A place is a task's sort key: (creation time of its run, run ID, rank in the run).
 
-`view.gates` enforces the limits on concurrent runs. A run has "begun" once it counts towards them, and they then no
-longer hold back its tasks. A task with a `concurrency` of its own also needs a "slot" in that group.
+`view.gates` is not a list of gates, but the `RunLimits` that tracks the active runs. `hold` counts a run as active, and
+`release` undoes that. An active run has "begun", and the limits on concurrent runs no longer block its tasks. A task
+with a `concurrency` of its own also needs a "slot" in that group.
 
 A "gang" is a set of tasks that must share one agent.
 """
@@ -34,7 +37,8 @@ from pistage.value import Frozen
 #: The most lines to examine per shape. There are more only if each run has its own queue or concurrency group. The rest
 #: are counted once the first have started.
 LINES_MAX: Final = 100
-_AGED_MAX: Final = 100  # tasks at the front of a line among which the oldest is sought
+# A line is not sorted by when its tasks became ready, so this many at its front are searched for the longest wait.
+_OLDEST_SEARCH_MAX: Final = 100
 _UNGROUPED = ConcurrencyGate()
 
 
@@ -49,7 +53,8 @@ class Shortage(Frozen, not_compared="ready_at limited_task"):
     followers: int = 0  # tasks that will share the agent of another waiting, co-located task
     begun: int = 0  # tasks whose runs have started
     ready_at: int = 0  # since when the oldest of the tasks has been ready to run, in milliseconds UTC
-    # The oldest task, if a concurrency limit or a quota may have held it back since `ready_at`.
+    # The oldest task, if a concurrency limit or a quota may have held it back since `ready_at`. The metrics then
+    # measure its wait from when they first saw it here.
     limited_task: TaskId | None = None
 
 
@@ -61,7 +66,7 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
     tasks.
 
     `is_detailed` adds two counts: tasks that share an agent with another task, and tasks whose run has started. These
-    counts cover at most `LEGS_MAX` tasks in each line.
+    counts cover at most `LEGS_MAX` tasks in each line, which is the size of the largest matrix.
     """
     lines: list[WaitingLine] = []
     for shape in view.shapes:
@@ -149,12 +154,13 @@ def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, s
             followers += 1
         gangs.add(gang)
     shape = line.shape
-    front = (view.entry(task_at(place)) for place in islice(line, min(count, _AGED_MAX)))
+    front = (view.entry(task_at(place)) for place in islice(line, min(count, _OLDEST_SEARCH_MAX)))
     oldest = min((entry.task for entry in front if entry), key=lambda task: task.ready_at)
-    has_run_limit = oldest.group is not None or line.band.queue.limit is not None
+    has_run_group = oldest.group is not None
+    has_queue_limit = line.band.queue.limit is not None
     has_quota = shape.project.quota != Quota()
     needs_slot = bool(oldest.slot)
-    is_limited = has_run_limit or has_quota or needs_slot
+    is_limited = has_run_group or has_queue_limit or has_quota or needs_slot
     return Shortage(
         project=shape.project.name,
         demand=shape.demand,
@@ -170,30 +176,32 @@ def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
     """Yield the lines of `shape` whose first task no concurrency limit holds back."""
     for key in shape.bands:
         band = view.bands[key]
-        may_begin = view.gates.is_open(band, _UNGROUPED)  # whether the band's queue and project allow another run
+        # Without a concurrency group, only the limits of the queue and project are checked, once for the whole band.
+        may_begin = view.gates.is_open(band, _UNGROUPED)
         for gate, line in band.lines[shape].items():
-            if (may_begin or gate.is_begun) and view.gates.is_open(band, gate):
+            passes_band_limits = may_begin or gate.is_begun
+            if passes_band_limits and view.gates.is_open(band, gate):  # this also checks the line's groups
                 yield line
 
 
-def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str]) -> int:
+def _let_through(gates: RunLimits, line: WaitingLine, most: int, simulated_runs: list[str]) -> int:
     """Count how many tasks of `line` could start within the limits on concurrent runs.
 
     The count is at most `most`. It is found by simulation: each run that could start is recorded as active in `gates`,
-    which tracks the limits, so later calls take that run into account. The IDs of these runs are appended to `begun`.
-    The caller must release the runs from `gates` afterwards.
+    which tracks the limits, so later calls take that run into account. The IDs of these runs are appended to
+    `simulated_runs`. The caller must release the runs from `gates` afterwards, which also removes them from `apart`.
     """
     band = line.band
     gate = line.gate
     has_run_limit = gate.group is not None or band.queue.limit is not None or band.project.quota.runs is not None
     if gate.is_begun or not has_run_limit:
         return most
-    for count, (_created_at, run_id, _rank) in zip(range(most), line, strict=False):
+    for count, (_created_at, run_id, _rank) in enumerate(islice(line, max(0, most))):
         if run_id not in gates.begun:
             if not gates.is_open(band, gate):
                 return count
             gates.hold(run_id, band.queue.name, gate.group, band.project.name)
-            begun.append(run_id)
-            if band.is_untrusted or band.is_backfill:  # the limits count such runs separately
+            simulated_runs.append(run_id)
+            if band.is_untrusted or band.is_backfill:  # queues and projects do not count these against ordinary runs
                 gates.apart.add(run_id)
     return most

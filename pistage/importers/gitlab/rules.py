@@ -2,11 +2,13 @@
 
 Conditions are strings in Pistage's expression syntax, such as ".git.tag != ''". The strings "true" and "false" are the
 conditions that always and never hold. `both`, `either` and `negated` combine conditions with and, or and not.
-`literal` quotes a string, and `atom` puts an expression in parentheses if necessary.
+`literal` quotes a string, and `atom` puts an expression in parentheses if necessary. `among(x, texts)` is the condition
+that `x` equals one of `texts`. `escaped` protects text from being read as a template. "Merge" means a merge request.
 
 `conversion.spend` charges a rough estimate of the work to the import's budget, so that a file cannot expand without
 limit. `conversion.change` tells the user about a difference in behavior. Its first argument is the YAML node that the
-remark points to, or `as_mapping(None)` for a remark without a position.
+remark points to, or `as_mapping(None)` for a remark without a position. `conversion.read` returns another file of the
+repository, or None if there is none.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ _SOURCES: Final = {
     source: among(".git.event", [event for event, (_, gitlab_name) in EVENTS.items() if gitlab_name == source])
     for _github_name, source in EVENTS.values()
 }
-#: A format string that limits an expression to pull requests. For other events the value is empty.
+#: `_OF_MERGE.format("X")` is the expression "X if .git.event == 'pull_request' else ''".
 _OF_MERGE: Final = f"{{}} if {_IS_MERGE} else ''"
 _REF_NAME: Final = f".git.pull_request.branch if {_IS_MERGE} else .git.branch ~ .git.tag"
 #: The template expression for each predefined GitLab variable. It is empty where GitLab leaves the variable unset.
@@ -95,9 +97,13 @@ _END_OF_TOKENS: Final = ""
 class JobVariables(Frozen):
     """The variables of a GitLab job, for expanding references and converting conditions.
 
-    `written` holds the unexpanded global and job variables. `matrix` holds the names of the matrix variables.
-    `given` holds a Pistage expression for each variable whose value the run decides, such as an input. It takes
-    precedence over `written`. `free` holds the inputs without options, which only scripts and conditions can read.
+    An "input" is a variable that a user can set in GitLab's form for a manual run.
+
+    - `written` has the global and job variables as the file spells them, such as {"ZIP": "$NAME.zip"}.
+    - `matrix` has the names of the matrix variables.
+    - `given` has a Pistage expression for each variable whose value the run decides, such as {"TARGET": ".TARGET"}.
+      These are the inputs, and the variables that a rule or an earlier job sets. It takes precedence over `written`.
+    - `free` has the names of the inputs that accept free text instead of `options`. `template` rejects them.
     """
 
     conversion: Conversion
@@ -250,15 +256,19 @@ class JobVariables(Frozen):
     def _compare(self, left: str, operator: str, right: str) -> str:
         """Convert a comparison of two GitLab tokens with `==`, `!=`, `=~` or `!~`."""
         if operator in {"=~", "!~"}:
-            variable = right[1:]  # the pattern may be in a variable, as in `$REF =~ $PATTERN`
-            # If the run decides that variable's value, `$PATTERN` stays unexpanded, and `matching` rejects it.
-            pattern = right if variable in self.given else self.written.get(variable, right)
-            holds = matching(self._operand(left), pattern)
+            holds = matching(self._operand(left), self._pattern_in(right))
         elif right.startswith("$") and not left.startswith("$"):  # put the variable first
             holds = self._equal(right, left)
         else:
             holds = self._equal(left, right)
         return negated(holds) if operator in {"!=", "!~"} else holds
+
+    def _pattern_in(self, token: str) -> str:
+        """Return the regular expression after `=~`. `token` is either `/abc/` itself, or a `$PATTERN` that holds it."""
+        name = token[1:]  # for `/abc/`, no variable has this name
+        if name in self.given:
+            return token  # the value is unknown until the run, so `matching` will reject it
+        return self.written.get(name, token)
 
     def _equal(self, left: str, right: str) -> str:
         """Convert `left == right`, where both are GitLab tokens. If only one is a variable, it must be `left`."""
@@ -269,15 +279,17 @@ class JobVariables(Frozen):
         right_value = self._operand(right)
         if _is_literal(left_value) and _is_literal(right_value):
             # Two literals can be compared now. `_operand` turns `null` into '', but in GitLab no string equals null.
+            # Only a `null` on the right is recognized, and it equals nothing.
             is_equal = left_value == right_value and right != "null"
             return "true" if is_equal else "false"
         left_name = left[1:]  # without the `$`
-        is_set = left_name in self.written or left_name in self.matrix
-        is_unset = left.startswith("$") and not is_set
-        # In GitLab, an unset variable is null, which differs from the empty string.
-        if right == "null" and is_set:
+        # In GitLab, an unset variable is null, which differs from the empty string. Pistage has '' for both.
+        is_defined_in_file = left_name in self.written or left_name in self.matrix
+        if right == "null" and is_defined_in_file:  # such a variable is always set
             return "false"
-        if right in {"''", '""'} and is_unset:
+        # Any other variable, such as `$CI_COMMIT_TAG`, is taken to be either null or not empty.
+        is_defined_elsewhere = left.startswith("$") and not is_defined_in_file
+        if right in {"''", '""'} and is_defined_elsewhere:
             return "false"
         return f"{atom(left_value)} == {atom(right_value)}"
 
@@ -306,8 +318,10 @@ def _is_literal(expression: str) -> bool:
 class JobRule(Frozen):
     """The converted `rules` of a GitLab job: the condition under which it runs, and the settings that then apply.
 
-    If there are `paths`, a file that matches one of them must also have changed. In a run where the condition `unless`
-    holds, `paths` is ignored.
+    If there are `paths`, a file that matches one of them must also have changed. `unless` is the exception to `paths`,
+    not to `condition`: in a run where it holds, the job runs whichever files have changed.
+
+    A `JobRule` with only `when`, `allow_failure` and `variables` set is called an "outcome".
     """
 
     condition: str = "true"
@@ -347,7 +361,7 @@ def variables_in(node: Node | None) -> dict[str, str]:
 def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule]:
     """Convert a GitLab `rules` list to one rule for each distinct outcome. At most one of them holds in a run.
 
-    A rule's outcome is its `when`, `allow_failure` and `variables`. `usual` is the default for `when`.
+    A rule's outcome is its `when`, `allow_failure` and `variables`. `usual` is the `when` of rules that set none.
     """
     earlier: list[_EarlierRule] = []
     ways_by_outcome: dict[JobRule, list[_Way]] = {}
@@ -380,7 +394,7 @@ def _condition_to_win(condition: str, competing: list[_EarlierRule]) -> str:
 
     In GitLab, the first matching rule wins. So the rule's own `condition` must hold, and none of `competing` may match.
     """
-    if any(one.paths for one in competing):
+    if any(one.paths for one in competing):  # `changes` is not part of the condition, so it cannot be negated
         raise NotConvertedError("a rule applies only if files did not change: write 'changed' with '!' patterns")
     reached = both([*(negated(one.condition) for one in competing), condition])
     is_shadowed = any(one.condition == condition for one in competing)
@@ -425,12 +439,12 @@ def _exists(node: Node | None, variables: JobVariables) -> bool:
 def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -> JobRule:
     """Convert the `only` and `except` keys of a GitLab job to a Pistage condition and path filter.
 
-    As in GitLab, a job without `only` runs for branches and tags but not for merge requests. That default does not
-    apply if the file has `workflow` rules (`has_workflow`).
+    As in GitLab, a job that lists no refs in `only` runs for branches and tags, but not for merge requests. The
+    exception is a job with no `only` key at all, in a file that has `workflow` rules (`has_workflow`).
     """
     only = job.get("only")
-    has_default_refs = only is not None or not has_workflow
-    default_refs = [negated(_IS_MERGE)] if has_default_refs else []
+    is_left_to_workflow = only is None and has_workflow
+    default_refs = [] if is_left_to_workflow else [negated(_IS_MERGE)]
     required = _conditions_in(only, ("refs", "variables", "changes"), variables, if_no_refs=default_refs)
     excluded = _conditions_in(job.get("except"), ("refs", "variables"), variables, if_no_refs=[])
     paths = _changes(only.get("changes") if isinstance(only, MapNode) else None, variables)
@@ -461,7 +475,9 @@ def _ref(text: str, variables: JobVariables) -> str:
     if name.startswith("/"):
         test = matching(".git.branch ~ .git.tag", name)
         # A merge request has neither branch nor tag, and a regular expression could match that empty string.
-        test = both([negated(_IS_MERGE), test]) if "matches(" in test else test
+        # The plain comparisons that `matching` may return instead never match it.
+        if "matches(" in test:
+            test = both([negated(_IS_MERGE), test])
     else:
         test = _KEYWORD_CONDITIONS.get(name) or f"{literal(name)} in [.git.branch, .git.tag]"
     return both([test, variables.condition(f'$CI_PROJECT_PATH == "{project}"') if project else "true"])

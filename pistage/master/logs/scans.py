@@ -1,13 +1,15 @@
 """Finds the runs whose logs need background work, without reading the whole history.
 
-A scan covers runs newest first, and finds work in four ways:
+Examples of such work are compacting logs and uploading them to the archive. A scan covers runs newest first, and finds
+work in four ways:
 
 - The service that uses the scan calls `mark` for the runs that have changed.
 - An outage leaves a backlog: a series of consecutive runs that all need work. The scan therefore checks the newest
   runs, and continues at full speed for as long as many of them need work.
 - A process that stops halfway through a backlog, such as a master that was joining, leaves the oldest runs undone. The
-  scan therefore checks the oldest runs once. If many of them need work, it goes through all runs at full speed.
-- A paced full check finds the rest.
+  scan therefore checks the oldest runs once. If many of them need work, it "catches up": it goes through all runs at
+  full speed.
+- A slow daily "full check" (`check_all`) finds the rest. `check_recent` does the other three.
 
 Runs are visited in pages. A "position" is a cursor between two pages, and the page "before" it has older runs. The
 empty position "" has two meanings: passed to a function, it means "start at the newest run", and returned by a
@@ -52,7 +54,9 @@ def is_backlog(work_count: int, page_runs: int) -> bool:
 
 
 class LogScan:
-    """Applies `step` to pages of runs. `name` identifies the saved progress, which is stored next to `logs`.
+    """Applies `step` to pages of runs. `step` is the callback for one page, not a pipeline step.
+
+    The progress is saved under `name`, next to the master's log directory `logs`.
 
     Call `check_recent` periodically, and run `check_all` at the same time. `on_pass` is called at the end of each full
     check.
@@ -69,16 +73,19 @@ class LogScan:
     ) -> None:
         self._file = MasterPath.CHECKS.within(logs.parent) / name
         self._step = step
-        self._oldest = oldest
+        self._oldest = oldest  # None once the oldest runs need no check
         self._on_pass = on_pass
-        self._all_before: str | None = None  # the position of a scan of all runs, while one is under way
+        self._catch_up_position: str | None = None  # None unless the scan is catching up; "" is the newest run
         self._lock = asyncio.Lock()  # the two checks must not work on the same run at once
         self._backlogs = _SavedSet(self._file.with_name(f"{name}.backlogs"))  # where interrupted backlogs continue
 
     async def check_recent(self, before: str = "") -> None:
-        """Check the newest runs before the position `before`, and work off any backlog. Errors of `step` propagate."""
+        """Check the newest runs before the position `before`, and work off any backlog. Errors of `step` propagate.
+
+        Pass `before` to leave out runs that are too recent for the work.
+        """
         await self._check_oldest_once(before)
-        await self._finish_scan_of_all()
+        await self._catch_up()
         await self._follow_backlog(before)
         for position in sorted(self._backlogs.items, reverse=True):
             await self._follow_backlog(position)
@@ -86,11 +93,11 @@ class LogScan:
     async def check_all(self) -> None:
         """Check all runs about once a day, until cancelled. Only a backlog is worked off at full speed."""
         check = FullCheck(self._file, interval_s=_FULL_EVERY_S, share=_SHARE)
-        is_urgent = False
+        is_in_backlog = False
 
-        async def step(before: str) -> str:
-            nonlocal is_urgent
-            following, is_urgent = await self._page(before, _PAGE_MAX)
+        async def check_page(before: str) -> str:
+            nonlocal is_in_backlog
+            following, is_in_backlog = await self._page(before, _PAGE_MAX)
             was_last_page = not following
             if was_last_page and self._on_pass is not None:
                 await self._on_pass()
@@ -99,36 +106,37 @@ class LogScan:
         while True:
             await asyncio.sleep(check.due_in_s)
             try:
-                pause_s = await check.advance(step)  # works on one page, and saves the position
+                # Works on one page, saves the position, and returns the pause that keeps the work within `_SHARE`.
+                pause_s = await check.advance(check_page)
             except PistageError as refusal:
                 log.debug("check=%s failed; will retry: %s", self._file.name, refusal)
                 pause_s = _RETRY_S
-                is_urgent = False
-            await asyncio.sleep(0 if is_urgent else pause_s)
+                is_in_backlog = False
+            await asyncio.sleep(0 if is_in_backlog else pause_s)
 
     async def _check_oldest_once(self, before: str) -> None:
-        """Check the oldest runs. If they are a backlog, schedule a scan of all runs before the position `before`."""
+        """Check the oldest runs. If they are a backlog, prepare to catch up from the position `before`."""
         if self._oldest is None:  # already done, or not wanted for this scan
             return
         if position := await self._oldest(_FIRST_PAGE):
-            _, is_behind = await self._page(position, _FIRST_PAGE)
-            self._all_before = before if is_behind else None
+            _, is_in_backlog = await self._page(position, _FIRST_PAGE)
+            self._catch_up_position = before if is_in_backlog else None
         self._oldest = None
 
-    async def _finish_scan_of_all(self) -> None:
-        """Run the scan that `_check_oldest_once` scheduled, if any. After an error, the next call continues it."""
-        while self._all_before is not None:
-            following, _ = await self._page(self._all_before, _PAGE_MAX)
+    async def _catch_up(self) -> None:
+        """Go through all runs if `_check_oldest_once` found a backlog. After an error, the next call continues."""
+        while self._catch_up_position is not None:
+            following, _ = await self._page(self._catch_up_position, _PAGE_MAX)
             was_last_page = not following
-            self._all_before = None if was_last_page else following
+            self._catch_up_position = None if was_last_page else following
 
     async def _follow_backlog(self, position: str) -> None:
         """Work through pages from `position` until one is not part of a backlog. Save the progress for a restart."""
         limit = _FIRST_PAGE
         while True:
-            following, is_behind = await self._page(position, limit)
+            following, is_in_backlog = await self._page(position, limit)
             self._backlogs.items.discard(position)
-            continues = is_behind and bool(following)
+            continues = is_in_backlog and bool(following)
             if continues:
                 self._backlogs.items.add(following)
             await self._backlogs.save()
@@ -143,7 +151,7 @@ class LogScan:
 
 
 class RunScan(LogScan):
-    """Calls `visit` with the ids of runs that have logs or, with `is_of_dropped`, whose logs were dropped.
+    """Calls `visit` with the ids of runs that have logs or, with `is_of_dropped`, whose logs were deleted.
 
     `visit` returns for how many of the runs it made progress.
     """

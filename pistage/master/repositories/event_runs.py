@@ -1,4 +1,9 @@
-"""Plans the runs for a repository event: one per matching pipeline file, or a failed run that explains the problem."""
+"""Plans the runs for a repository event: one per matching pipeline file, or a failed run that explains the problem.
+
+A `HeadMove` is the update of one ref, such as a branch or a pull request. Each pipeline file can give it an "outcome":
+a `FileRun`, or a `FileSkip`, which records that the commit needs no run of that file. A "refused" plan has an error
+message (`refusal`), with which its run fails at once.
+"""
 
 from __future__ import annotations
 
@@ -58,12 +63,15 @@ async def with_runs(
 ) -> list[HeadMove]:
     """Plan the runs for a repository event, such as a push.
 
-    `moves` are the event's ref updates. They are returned with the planned runs attached. The optional `skipper` skips
-    tasks whose `paths` have not changed. If `skipper` is None, `paths` filters are ignored. Without `finder`, `changed`
-    filters cannot be decided.
+    `moves` are the event's ref updates. They are returned with the planned runs attached. The reasons why files get no
+    run are recorded on the first ref update.
 
-    `commits` holds the event's commit once for each ref that it affects, with a push before its pull requests. The
-    reasons why files get no run are recorded on the first ref update.
+    `commits` has the same commit once for each way in which it can trigger a run. For a push to a branch with an open
+    pull request, that is the push and then the pull request.
+
+    `skipper` applies the `paths` filters: it skips a task, or a whole file, that has already passed with the same
+    files. If it is None, they are ignored. `finder` lists the files that the event changed. Without it, `changed`
+    filters cannot be decided.
 
     Raises PistageError `unavailable` if a later retry may succeed.
     """
@@ -117,8 +125,9 @@ async def _plan(
         outcomes_of_ref = outcomes_by_ref[commit.git.ref]  # appending to this list reports a result to the caller
         if isinstance(planned, str):  # the reason why the file gets no run
             reasons.append(planned)
-            # A file that only `[skip ci]` keeps from running is not recorded as skipped.
-            if not await asyncio.to_thread(matches_ignoring_skip_ci, commit):
+            # A `FileSkip` says that the commit needs no run. That is untrue if only `[skip ci]` prevented the run.
+            needs_run = await asyncio.to_thread(matches_ignoring_skip_ci, commit)
+            if not needs_run:
                 outcomes_of_ref.append(FileSkip(file=commit.git.file))
             continue
 
@@ -133,7 +142,8 @@ async def _plan(
         if commit.git.event is GitEvent.PUSH:
             push = planned
             served_refs = [one.git.ref for one in commits[1:]]  # its run also serves the pull requests that follow it
-        # The `paths` filters may turn the run into a skip, and then give the reason.
+        # The `paths` filters may turn the run into a skip, and then give the reason. They also consider the earlier
+        # results on `served_refs`.
         outcome, reason = (planned, "") if skipper is None else await skipper.apply(planned, commit, served_refs)
         outcomes.append(outcome)
         outcomes_of_ref.append(outcome)
@@ -145,13 +155,16 @@ async def _plan(
 
 def _covers(plan: Plan, other: Plan) -> bool:
     """Return whether `plan` runs every step of `other`. A refused plan is covered only by another refused plan."""
-    return bool(plan.refusal) if other.refusal else other.selected_steps <= plan.selected_steps
+    if other.refusal:
+        return bool(plan.refusal)
+    return other.selected_steps <= plan.selected_steps
 
 
 def for_version_4(moves: Sequence[HeadMove]) -> list[HeadMove]:
     """Downgrade ref updates for a cluster that still uses version 4 of the Raft command format.
 
-    That version allows only one run per commit status, so only the first run of each pipeline file is retained.
+    Each pipeline file has one status on the commit, and that version allows only one run per status. So only the first
+    run of each file is retained. `skips` is cleared too.
     """
     first = {}
     for move in reversed(moves):  # an earlier update overwrites a later one

@@ -6,6 +6,10 @@ tag, but only the agent that produced the result can check its local images.
 `source` is the database row of the attempt that produced the earlier result. Its `images` column maps each image name
 to a "pin": the registry digest or local image id that the name resolved to then. Its `info` column is the `AgentInfo`
 of the attempt's agent, or None if that agent has been removed.
+
+`change_for` is the whole check. It passes registry tags to `_change_of_tags`, and the other images to `change_since`.
+In an agent's answer, `ids` maps names to their current pins. It lacks the images that the agent could not find, and is
+None if the agent's runtime is unavailable.
 """
 
 from __future__ import annotations
@@ -47,7 +51,9 @@ class ImageCheck:
     Agents are asked for the current image ids, and their responses are cached for the lifetime of this object.
 
     An image that exists only on an agent cannot be checked while that agent is disconnected. The image is then assumed
-    to be unchanged, except in a single user's local cluster (`is_personal`).
+    to be unchanged, except in a single user's local cluster (`is_personal`), where the task runs again.
+
+    `lookups` chooses the agents and registry logins for resolving tags. Without it, every tag counts as changed.
     """
 
     def __init__(self, sessions: Sessions, *, is_personal: bool, lookups: TagLookups | None = None) -> None:
@@ -82,12 +88,9 @@ class ImageCheck:
 
         Returns a description of the change or possible change, or "" if there is none.
         """
-        must_check = False
-        if names:
-            can_be_asked = await self._wait_for_agent(source)
-            must_check = can_be_asked or self._is_personal
-        if not must_check:  # there are no images, or they are assumed to be unchanged
-            return ""
+        # In a personal cluster, even an absent agent is asked. The lack of an answer then prevents the reuse.
+        if not names or not (await self._wait_for_agent(source) or self._is_personal):
+            return ""  # there are no images, or they are assumed to be unchanged
         asked = wire.AskImages(question="", names=tuple(names), policies=policies or {})  # `_ask` sets the question id
         answer = await self._ask(source["agent_id"], asked)
         if answer is None or answer.ids is None:
@@ -95,10 +98,11 @@ class ImageCheck:
         if answer.runtime != source["runtime"]:
             return f"the runtime has changed from {source['runtime']} to {answer.runtime}"
         for name, old in json.loads(source["images"]).items():
-            # The image may have been updated before it was removed, unless its name has a digest (`@sha256:…`).
-            if name in names and name not in answer.ids and "@" not in name:
+            is_removed = name in names and name not in answer.ids
+            # A name with a digest (`@sha256:…`) always means the same image. Any other may now mean a different one.
+            if is_removed and "@" not in name:
                 return f"the image {name} was removed from its agent, and may have changed"
-            if answer.ids.get(name, old) != old:
+            if name in answer.ids and answer.ids[name] != old:
                 return f"the image {name} has changed"
         return ""
 
@@ -111,22 +115,23 @@ class ImageCheck:
         """
         unknown = f"no agent could resolve the tag of the image {min(tags)}, which may have changed"
         await self._wait_for_agent(source)  # even if it stays away, another agent can resolve the tags
-        # In a task that needs approval, registry credentials from the pipeline file may be used only by the approved
-        # code. Only a real attempt can prove that, so the tags cannot be resolved here.
+        # If a task needs approval, its registry credentials are given only to an attempt that runs the approved code.
+        # This lookup is not such an attempt, so it cannot have them.
         if self._lookups is None or (task.approval and any(task.credentials())):
             return unknown
         agents = [one for one in await self._lookups.load_agents(run, task) if self._sessions.takes_work(one.id)]
         if not agents:
             return unknown
-        # Prefer the agent that produced the result, and then one with the same runtime.
+        # Prefer the agent that produced the result, and then one with the same runtime. False sorts before True.
         agent = min(agents, key=lambda one: (one.id != source["agent_id"], source["runtime"] not in one.runtimes))
+        # `names` is what to resolve. `tags` tells the agent to ask the registry even if it has no copy of the image.
         asked = wire.AskImages(question="", names=tuple(tags), policies=policies, tags=tuple(tags))
         answer = await self._ask(agent.id, asked, partial(self._lookups.hand_out, run, task, tags, agent))
         if answer is None or answer.ids is None:
             return unknown
         if agent.id == source["agent_id"] and answer.runtime != source["runtime"]:
             return f"the runtime has changed from {source['runtime']} to {answer.runtime}"
-        changed = [name for name, pin in tags.items() if answer.ids.get(name, pin) != pin]
+        changed = [name for name, pin in tags.items() if name in answer.ids and answer.ids[name] != pin]
         if changed:
             return f"the image {changed[0]} has changed"
         self.notes = tuple(
@@ -147,7 +152,8 @@ class ImageCheck:
         until = self._sessions.opened_at + (_OWN_CONNECT_S if self._is_personal else _CONNECT_S)
         while not self._sessions.takes_work(source["agent_id"]) and time.monotonic() < until:  # noqa: ASYNC110 - no event exists
             await asyncio.sleep(_POLL_S)
-        # A connected agent counts even if it accepts no work. It will not respond, so the result is not reused.
+        # Do not require `takes_work` here. An agent that is connected but takes no work must not pass as absent, or its
+        # images would be assumed unchanged. It is asked and does not respond, so the result is not reused.
         return self._sessions.is_connected(source["agent_id"])
 
     async def _ask(

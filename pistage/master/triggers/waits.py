@@ -4,9 +4,10 @@ A task can wait for runs of other scheduled pipelines. For example, the `report`
 `extract` runs for that date have succeeded. Some terms:
 
 - `nominal` is the scheduled time of a run.
-- A gap is the first awaited time of a pipeline whose run has not succeeded.
+- An awaited time is a scheduled time whose run the task needs. An hourly `extract` has many on one date.
+- A pipeline's gap is its first awaited time whose run has not succeeded.
 - A downstream run is started by an `after` trigger when another run ends. It has the same schedule and time as that
-  run. Its `path` lists the triggers between the schedule and itself.
+  run. Its `path` lists the triggers between the schedule and itself, separated by "/". The scheduled run has "".
 - A backfill runs a schedule for a range of past dates, and may repeat dates that have already run. A time
   `is_ahead_of_backfill` if a backfill has yet to reach it.
 - When a wait ends, it has "accepted" the awaited runs. They are recorded, to notice if one is later run again.
@@ -55,7 +56,8 @@ class WaitTimer:
         self._replica = replica
         self._now_ms = now_ms
         self._on_thread = on_thread
-        # Calls `advance` when the outcome of a command has due waits. It logs `waiting` if a proposal is rejected.
+        # Calls `advance` when a command has made a wait due, or after the delay that `advance` has put in `due_in_s`.
+        # It logs the text `waiting` if a proposal is rejected.
         self._work = DueWork(replica, self.advance, is_new=lambda one: one.has_due_waits, waiting="waits are delayed")
 
     async def serve(self) -> None:
@@ -92,7 +94,7 @@ class _Check(NamedTuple):
 
     snapshot: Snapshot
     now: int
-    has_accepted_runs: bool  # all masters support the feature "accepted runs", which includes `AwaitedRuns.reruns`
+    has_accepted_runs: bool  # a feature flag: all masters can store the accepted runs, and `AwaitedRuns.reruns`
     on_thread: _OnThread
 
 
@@ -105,19 +107,19 @@ async def _check_runs(check: _Check, row: Row) -> AwaitedRuns | None:
         if row["is_untrusted"]:
             return AwaitedRuns(failure="an untrusted run cannot wait for other runs, whose outputs it could read")
         return await _find_runs(check, row, wait)
-    except (CronError, PistageError) as error:  # one task must not block the others
+    except (CronError, PistageError) as error:  # an invalid wait fails only its task; other errors end the batch
         if isinstance(error, PistageError) and error.code is not Code.INVALID:
             raise
         return AwaitedRuns(failure=str(error))
 
 
-async def _find_runs(check: _Check, run: Row, wait: Wait) -> AwaitedRuns:
+async def _find_runs(check: _Check, row: Row, wait: Wait) -> AwaitedRuns:
     """Return the values of the awaited runs if all have succeeded. Otherwise describe each pipeline's gap."""
     # The `schedule_id`, `nominal` and `path` of the waiting run itself, or None if it is not for a scheduled time.
-    own = await wait_queries.place_of(check.snapshot, run["run_id"])
-    pipelines = {name: await load_awaited_pipeline(check.snapshot, run, wait, name) for name in wait.runs}
+    own = await wait_queries.place_of(check.snapshot, row["run_id"])
+    pipelines = {name: await load_awaited_pipeline(check.snapshot, row, wait, name) for name in wait.runs}
     missing = []  # (pipeline, date of its gap, state of the gap)
-    reruns = []  # (pipeline, name of its schedule), for each gap that a person must run
+    reruns = []  # (pipeline, name of its schedule), for each gap that gets no run unless a person starts one
     for name, pipeline in pipelines.items():
         _refuse_own_time(name, pipeline.times, own)
         gap = next((one for one in pipeline.times if _state_of(one, own) != TimeState.SUCCEEDED), None)
@@ -129,7 +131,8 @@ async def _find_runs(check: _Check, run: Row, wait: Wait) -> AwaitedRuns:
             reruns.append((name, schedule["name"]))
     if not missing:
         return AwaitedRuns(values=await _values_of(check, pipelines))
-    watched: tuple[str, ...] = ()  # the schedules whose runs can end the wait; if it is empty, any run might
+    # The schedules whose runs can end the wait. If a pipeline has no known schedule, () says that any run might.
+    watched: tuple[str, ...] = ()
     if all(pipeline.schedules for pipeline in pipelines.values()):
         watched = tuple(schedule_id for pipeline in pipelines.values() for schedule_id in pipeline.schedules)
     return AwaitedRuns(missing=tuple(missing), schedules=watched, reruns=tuple(reruns))
@@ -152,7 +155,7 @@ def _refuse_own_time(name: str, times: list[AwaitedTime], own: Row | None) -> No
 
 
 def _state_of(time: AwaitedTime, own: Row | None) -> str:
-    """Return the state of an awaited time. While a backfill has yet to run that time, its old result does not count.
+    """Return the `TimeState` of an awaited time, or a backfill's state while that backfill has yet to rerun the time.
 
     The waiting run's own scheduled time is an exception. A backfill repeats a time only after all runs for that time
     have ended, so the waiting run and the backfill would wait for each other.
@@ -191,7 +194,7 @@ async def _load_tasks(snapshot: Snapshot, run_id: str, chars_max: int, on_thread
     A reason does not fail the wait. It fails only the tasks that read these values.
     """
     try:
-        _, rows = await after_queries.upstream(snapshot, run_id)
+        _, rows = await after_queries.upstream(snapshot, run_id)  # its tasks, as an `after` trigger reads them
         return await on_thread(lambda: tasks_within_limit(values_of_tasks(rows), chars_max))
     except PistageError as error:
         if error.code in TRANSIENT_CODES:

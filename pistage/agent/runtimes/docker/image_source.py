@@ -1,8 +1,8 @@
 """Resolves image tags through the engine, so that its mirrors, certificates, proxies and insecure registries apply.
 
 As a shortcut, the agent may ask the registry itself whether a tag is unchanged (see `direct_checks`). Any other answer
-must come from the engine. These "direct checks" of an image begin only after a "trial": a request in the background
-that has got the same digest as the engine.
+must come from the engine. These "direct checks" of an image begin only after `direct.compare` has sent one in the
+background, and has got the same digest as the engine (a "trial", unrelated to restores).
 
 A "pin" is an immutable reference to an image. It is `NAME@DIGEST` for an image from a registry, and the image id for
 one that was built on this machine. `local` is the pin of the engine's current copy, or "" if it has none.
@@ -10,7 +10,7 @@ one that was built on this machine. `local` is the pin of the engine's current c
 A copy is "untraced" if it has a digest, but nothing proves that it came from a registry. It is treated as built
 locally until `_is_from_registry` has found that digest in the registry.
 
-The callback `on_answer` (also `on_moved`) is called when the tag turns out to have moved, before a download. The caller
+The callback `on_answer` is called when the tag turns out to have moved, before a download. The caller
 then stops applying the lookup's timeout, which is not meant for downloads.
 """
 
@@ -51,7 +51,7 @@ _UNKNOWN_STATUS: Final = 0  # the HTTP status of a RegistryError if the message 
 _LAYER_STATUSES: Final = frozenset({"Pulling fs layer", "Already exists"})
 #: The status with which an engine announces a download. Any other one may also appear for an unchanged image.
 _DOWNLOAD: Final = "Pulling fs layer"
-_CONFIRMATION_S: Final = 5.0  # how long to wait for a digest after a failed pull
+_RECHECK_S: Final = 5.0  # how long to wait for a digest after a failed pull
 
 
 class _Images(Protocol):
@@ -68,10 +68,11 @@ class EngineSource:
 
     def __init__(self, images: _Images, own: OwnImages, settings: AgentConfig) -> None:
         self._images = images
-        self._own = own
+        self._own = own  # the ids of the images that this agent has pulled
         self._timeout_s = settings.pull_timeout
         self._registries = RegistryClient(settings.registry_mirrors)
         self.direct = DirectChecks(self._registries)
+        # By image name, the last digest that is known to have come from the registry. It survives restarts.
         self._known = KnownDigests(settings.data_dir / "image_digests.json")
         #: Whether an image with a digest must have come from a registry. This is False for Podman and the containerd
         #: image store, which also assign digests to built or loaded images.
@@ -88,13 +89,15 @@ class EngineSource:
         """Return the pin of the local copy of an image, or "" if there is none.
 
         Pass `is_pulled` after a pull, to record that the local copy came from the registry and was not built on this
-        machine.
+        machine. A copy without such proof is listed in `untraced`, and pinned by its id.
+
+        Raises ExecutionError if `name` is another name for an image that a step built and did not push.
         """
         with translated_errors():
             image = await self._images.engine.image(name)
         self._untraced.pop(name, None)
         if image is not None and _is_alias_of_built(image, name):
-            raise failed_pull(name, "it was built without a push, so only the output `image` can name it", None)
+            raise failed_pull(name, "it was built without a push, so only the output `image` can name it", auth=None)
         if image is None:
             return ""
         if digest_in(name):
@@ -114,20 +117,23 @@ class EngineSource:
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Look up an image tag in its registry, and return an immutable reference to its current version.
 
-        If the engine has a local copy, the lookup is done by pulling, which costs only a HEAD request if the tag has
-        not moved. This method never pulls over an image that was built locally, because other pipelines rely on it.
+        The method depends on the local copy:
+
+        - A copy from a registry is checked directly, or else pulled again. An unchanged tag costs only a HEAD request.
+        - An untraced copy is pulled again only if the registry has its digest.
+        - A locally built copy is never pulled over, because other pipelines rely on it.
         """
         if digest_in(local):  # the copy came from a registry
-            confirm = partial(self._confirm, name, auth, local, on_answer)
-            update = partial(self._update_and_compare, name, auth, local, on_answer)
-            # `update` starts only if `confirm` returns None or is slow. The first result wins.
-            return await hedged(quick=confirm, sure=update)
+            check_directly = partial(self._check_directly, name, auth, local, on_answer)
+            pull = partial(self._update_and_start_trial, name, auth, local, on_answer)
+            # `pull` starts only if `check_directly` returns None or is slow. The first result wins.
+            return await hedged(quick=check_directly, sure=pull)
         if local and (digest := self._untraced.get(name)):
             if not await self._is_from_registry(name, auth, digest, on_answer):
                 return local
-            return await self._update_and_compare(name, auth, with_digest(name, digest), on_answer)
+            return await self._update_and_start_trial(name, auth, with_digest(name, digest), on_answer)
         # There is no copy from a registry to update, so only ask for the digest. This pulls nothing.
-        return await self._fetch_pin(name, auth, known="", on_moved=on_answer)
+        return await self._fetch_pin(name, auth, known="", on_answer=on_answer)
 
     async def note_pulled(self, name: str, auth: RegistryAuth | None) -> None:
         """Start a trial of direct checks for `name`, which the engine has just pulled with `auth`, if one is due."""
@@ -136,14 +142,14 @@ class EngineSource:
             if copy is not None:
                 self.direct.compare(name, auth, copy)
 
-    async def _confirm(
-        self, name: str, auth: RegistryAuth | None, local: str, on_moved: Callable[[], None]
+    async def _check_directly(
+        self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]
     ) -> str | None:
         """Return `local` if the registry tells the agent itself that the tag has not moved, or else None."""
         if not await self.direct.applies_to(name, auth):
             return None
         copy = await self._inspect(name, digest_in(local))
-        if copy is None or not await self.direct.is_unchanged(name, auth, copy, on_moved):
+        if copy is None or not await self.direct.is_unchanged(name, auth, copy, on_answer):
             return None
         return local
 
@@ -163,21 +169,21 @@ class EngineSource:
         # Podman knows an image by the digests of its index and of its platform, and does not say which the tag had.
         return LocalCopy(identity=identity, digests=digests if self.is_podman else [digest])
 
-    async def _update_and_compare(
+    async def _update_and_start_trial(
         self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]
     ) -> str:
-        """Pull `name` and return its pin. The result also tests whether direct checks agree with the engine."""
+        """Pull `name` and return its pin. Then start a trial of direct checks, if one is due."""
         pin = await self._update(name, auth, local, on_answer)
         await self.note_pulled(name, auth)
         return pin
 
-    async def _fetch_pin(self, name: str, auth: RegistryAuth | None, known: str, on_moved: Callable[[], None]) -> str:
+    async def _fetch_pin(self, name: str, auth: RegistryAuth | None, known: str, on_answer: Callable[[], None]) -> str:
         """Ask the registry for the digest of `name` without pulling, and return the name with that digest.
 
         `known` is the digest of the local copy, or "" if there is no copy from a registry.
         """
         if self.is_podman:  # Podman has no API to fetch a digest
-            return with_digest(name, await self._registries.fetch_digest(parse_reference(name), auth, known, on_moved))
+            return with_digest(name, await self._registries.fetch_digest(parse_reference(name), auth, known, on_answer))
         with translated_errors(), _as_registry_error():
             return with_digest(name, await self._images.engine.fetch_digest(name, auth))
 
@@ -187,8 +193,8 @@ class EngineSource:
         """Return whether the local copy of an image came from the registry, and was not built locally.
 
         The test is to pull the copy's `digest`. The outcome is stored, so the test runs only once per image and
-        registry user. If the registry lacks the digest, the first call raises RegistryError, and later calls return
-        False.
+        registry user. If the registry lacks the digest, the first call raises RegistryError, whose message tells the
+        user that the copy is treated as built locally. Later calls return False.
         """
         # A negative outcome is stored among the known digests, under a key that cannot be an image name.
         refusal_key = f"{name} refused to {auth.username if auth else ''}"
@@ -231,7 +237,7 @@ class EngineSource:
                 progress.is_from_registry = False  # the local copy is used, so this does not count as a download
                 return local
             if statuses & _LAYER_STATUSES:
-                await self._note_download(name, local, progress)
+                await self._record_if_new(name, local, progress)
         # The engine reports the result in a status such as "Digest: sha256:…".
         digest = next((one.removeprefix("Digest: ") for one in statuses if one.startswith("Digest: ")), "")
         if not digest:
@@ -259,21 +265,21 @@ class EngineSource:
             raise error
         raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
 
-    async def _note_download(self, name: str, local: str, progress: PullProgress) -> None:
+    async def _record_if_new(self, name: str, local: str, progress: PullProgress) -> None:
         """After a pull that reported layers, record the image as pulled by this agent, unless it is still `local`."""
         image = await self._images.engine.image(name)
         if image is None:
             return
         if digest_in(local) in _digests_of(image, name):  # Podman reports layers for an unchanged image, too
-            progress.is_from_registry = False
+            progress.is_from_registry = False  # this does not count as a download
         else:
             self._own.note_pull(name, image["Id"])
 
     async def _is_current(self, name: str, auth: RegistryAuth | None, local: str) -> bool | None:
         """Return whether the tag `name` still points to the local copy, or None if the registry cannot be asked."""
         try:
-            async with asyncio.timeout(_CONFIRMATION_S):
-                pin = await self._fetch_pin(name, auth, digest_in(local), lambda: None)
+            async with asyncio.timeout(_RECHECK_S):
+                pin = await self._fetch_pin(name, auth, known=digest_in(local), on_answer=lambda: None)
         except (RegistryError, TimeoutError):
             return None
         image = await self._images.engine.image(local)
@@ -290,6 +296,7 @@ def _as_registry_error() -> Iterator[None]:
 
 
 def _guess_registry_status(error: EngineError) -> int:
+    """Guess the registry's HTTP status. A denial counts as 404, since registries also deny access to missing images."""
     if error.status == HTTPStatus.TOO_MANY_REQUESTS or _RATE_LIMITED.search(error.message):
         return HTTPStatus.TOO_MANY_REQUESTS
     if _REFUSED.search(error.message):
@@ -311,6 +318,7 @@ def _is_alias_of_built(image: Mapping[str, Any], name: str) -> bool:
     tags = image.get("RepoTags")
     if built_digest(name) or not tags:
         return False
+    # A digest in the repository of `name` shows a pull. That of `pistage-build` does not, as it holds built images.
     is_pulled = BUILT_REPOSITORY not in name and bool(_digests_of(image, name))
     if is_pulled:
         return False

@@ -1,4 +1,12 @@
-"""Synchronizes a repository's schedules with the pipeline files on its default branch, and stores the commit to run."""
+"""Synchronizes a repository's schedules with the pipeline files on its default branch, and stores the commit to run.
+
+These columns of the table `schedule` matter here:
+
+- `definition` is the key that matches the row to its declaration in a file. See `_definition_of`.
+- `name` is what users see. It is unique in the project.
+- `spec` is the `Schedule` as JSON, and `source` is the text of its pipeline file.
+- `causes` is a `Causes` as JSON: the accounts whose pushes added or last changed the schedule.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +32,7 @@ from pistage.value import replace
 
 _OF_REPOSITORY: Final = "SELECT definition, id, name, file, spec FROM schedule WHERE repository_id = ? ORDER BY id"
 _IS_TAKEN: Final = "SELECT 1 FROM schedule WHERE project = ? AND name = ?"
-_MARK: Final = "UPDATE schedule SET repository_id = ?, file = ? WHERE project = ? AND name = ?"
+_LINK_TO_FILE: Final = "UPDATE schedule SET repository_id = ?, file = ? WHERE project = ? AND name = ?"
 _CAUSES: Final = "SELECT id, name, causes FROM schedule WHERE repository_id = ? ORDER BY id"
 _RENAME: Final = "UPDATE schedule SET definition = ?, file = ? WHERE id = ?"
 _SET_SOURCE: Final = "UPDATE schedule SET source = ? WHERE repository_id = ? AND file = ?"
@@ -36,11 +44,11 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
     """Create, update and delete a repository's schedules so that they match its pipeline files.
 
     If a schedule cannot be stored, for example because of a limit, the reason is recorded in the repository's history.
-    Scheduled times before `command.since` get no run.
+    Scheduled times before `command.since` get no run. The command has no result, so this returns `{}`.
     """
     repository = repository_with_id(tx, command.repository_id)
     wanted = {_definition_of(repository, one): one for one in command.schedules}
-    if command_version(tx.db) >= versions.RESULTS_SINCE:
+    if command_version(tx.db) >= versions.RESULTS_SINCE:  # before that version, a rename replaces the schedule
         _follow_renamed_files(tx, repository, wanted)
     known: dict[str, tuple[str, str]] = {}  # the (name, spec) of each stored schedule that stays, by its definition
     for definition, schedule_id, name, file, spec in tx.db.execute(_OF_REPOSITORY, (repository.id,)).fetchall():
@@ -107,7 +115,7 @@ def _put(
     definition = _definition_of(repository, one)
     if definition in known:
         name, spec = known[definition]
-        # Leave an unchanged schedule alone, so that a one-time schedule that has run stays paused.
+        # A one-time schedule is paused once it has run. Storing it again would resume it, so skip an unchanged one.
         if codec.from_json_or_none(Schedule, spec) == one.schedule:
             return
     elif len(known) >= limits.REPOSITORY_SCHEDULES_MAX:
@@ -123,15 +131,15 @@ def _put(
     # The identity lets a schedule be recognized if it was removed and is added again, possibly under another name.
     identity = removed_schedules.identity_of(name, definition, spec, repository.id, source)
     schedules.put(tx, put, identity)
-    tx.db.execute(_MARK, (repository.id, one.file, repository.project, name))
+    tx.db.execute(_LINK_TO_FILE, (repository.id, one.file, repository.project, name))
     known[definition] = (name, spec)
 
 
 def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCommit, changed: set[str]) -> None:
     """Record the accounts that pushed `commit` as responsible for the schedules that the commit added or changed.
 
-    `changed` holds the names of these schedules. No accounts are recorded for schedules that already existed when the
-    repository was added to Pistage. The causes of unchanged schedules are updated with pushes that were reported late.
+    `changed` holds the names of these schedules. The provider may report a push only after Pistage has seen its commit.
+    So for the other schedules, `trace_causes` adds the accounts of the pushes that have been reported since.
     """
     of_commit = push_attribution.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
     for schedule_id, name, text in tx.db.execute(_CAUSES, (repository.id,)).fetchall():
@@ -141,7 +149,9 @@ def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCo
             causes = push_attribution.trace_causes(tx.db, codec.from_json(Causes, text))
         else:
             continue
-        is_arrival_known = causes.at != 0  # `at` is when the commit arrived in the repository
+        # `at` is when the commit arrived. It is 0 if the commit was already there when the repository was added to
+        # Pistage. No accounts are recorded then.
+        is_arrival_known = causes.at != 0
         stored = codec.to_json(Causes, causes) if is_arrival_known else None
         tx.db.execute("UPDATE schedule SET causes = ? WHERE id = ?", (stored, schedule_id))
 

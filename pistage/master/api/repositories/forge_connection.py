@@ -6,7 +6,13 @@ Settings carry over only from `same`. Stored credentials are never sent to a new
 
 A provider's `login` lets users log in to Pistage with their accounts there, through an OAuth application. Its `groups`
 map the provider's organizations and teams to roles. A login without groups is stored, but turned off. "App" means a
-GitHub App.
+GitHub App. The masters' setting `sso` is a separate way to log in, which may use the same server.
+
+`sent.login` is the login in the request, and `same.login` the stored one. `forge.login` is the one to store: it starts
+as None, then becomes a copy of the stored login, and gets its final value in `_prepare_login`.
+
+The "public URL" is the masters' address, to which the provider sends webhooks and redirects users. A "clone token" is
+a read-only token with which agents clone. Given a Gitea password, Pistage creates it along with the main token.
 """
 
 from __future__ import annotations
@@ -58,7 +64,8 @@ class ForgeConnection(Mutable):
     forge: Forge
     credentials: ForgeCredentials
     is_move: bool = False
-    keeps_logins: bool = False  # after a move, the logins of the `sso` setting stay at the former URL
+    # Stored with a move: user accounts stay linked to the former URL, because the `sso` setting still uses that URL.
+    keeps_logins: bool = False
     warnings: list[str] = field(default_factory=list)
     created_tokens: tuple[str, ...] = ()  # their names at Gitea
 
@@ -78,13 +85,14 @@ class ForgeConnection(Mutable):
 
         1. The login in the request.
         2. After a move, the stored login. It is treated like a requested one, and so is validated before any change.
-        3. The stored login, if `_keep_stored_settings` could keep it and it is turned on.
+        3. The stored login, if it is turned on and the stored credentials can still be decrypted.
 
         Pistage can create the login's OAuth application itself at Gitea, given the user's password, and at GitLab.
         """
         same = await self._find_same_server(known)
         new_login = self._moved_login(same) if self.sent.login is None else self.sent.login
         new_groups = new_login.groups if new_login else None
+        # A login needs TLS and a public URL, for example, and only one provider may have one.
         await self.store.refuse_bad_login(self.project, self.name, self.forge.url, new_groups)
         creator_at_gitea = None
         async with provider_errors_as_conflict():
@@ -97,7 +105,7 @@ class ForgeConnection(Mutable):
         await self._note_expiries(api)
         if same is not None:
             await self._keep_stored_settings(same)
-        self.forge = self.store.with_public_url(self.forge)
+        self.forge = self.store.with_public_url(self.forge)  # records which address the provider is being given
         login = self._kept_login() if new_login is None else new_login
         if login is not None:
             create_application = creator_at_gitea or _creator_at_gitlab(self.forge, api)
@@ -180,7 +188,11 @@ class ForgeConnection(Mutable):
     async def _keep_stored_settings(self, same: Forge) -> None:
         """Copy the stored settings that new credentials do not replace.
 
-        These are the patterns of followed repositories, the login and, if the App is the same, its webhook.
+        These are the patterns of followed repositories, the login and, if the App is the same, its webhook and its
+        installation page. If the stored credentials cannot be decrypted, only the patterns are copied.
+
+        After a move, the client secret is dropped, because a login would send it to the new URL. The webhook's secret
+        stays, to verify incoming webhooks. `_configure_app_hook` does not send it to the new URL.
         """
         self.forge = replace(self.forge, followed=same.followed)
         try:
@@ -190,7 +202,7 @@ class ForgeConnection(Mutable):
         self.forge = replace(self.forge, login=same.login)
         if not self.is_move:
             self.credentials = replace(self.credentials, client_secret=stored.client_secret)
-        if self.forge.app_id == same.app_id:
+        if self.forge.app_id == same.app_id:  # the same App, or none before and after
             self.forge = replace(
                 self.forge,
                 install_url=same.install_url.replace(same.url, self.forge.url, 1),
@@ -209,7 +221,8 @@ class ForgeConnection(Mutable):
         if self.sent.login is None and self.forge.login and not self.is_move:  # the stored login is unchanged
             ids = self.forge.login.organization_ids
         else:  # the login is new or has moved, or it was not kept because its client secret is unreadable
-            ids = await fetch_organization_ids(api, login.groups, same or self.forge)
+            # Reuse the IDs that are stored for this server. Without `same`, `self.forge` has none, so all are fetched.
+            ids = await fetch_organization_ids(api, login.groups, known=same or self.forge)
         setup = LoginSetup(
             probe=LoginProbe(self.remotes.session, self.forge),
             forge=self.forge,
@@ -217,13 +230,16 @@ class ForgeConnection(Mutable):
             public_url=self.store.settings.public_url,
             former_public_url=public_url_known_to(same) if same else "",
         )
-        if login.groups and setup.public_url:
+        is_turned_on = bool(login.groups)
+        if is_turned_on and setup.public_url:
             await setup.check_issuer(is_new=self.is_move or not has_login(self.forge))
             async with provider_errors_as_conflict():
+                # Tests the OAuth application. If `create` replaces a missing or broken one, `login` gets the new one.
                 login = await setup.with_application(login, create)
-        if self.is_move and self.forge.login and not login.client_secret:
-            # The login has no client secret at the new URL. That is an error if the login is turned on. A login that
-            # is turned off is simply removed.
+        has_moved_login = self.is_move and self.forge.login is not None
+        if has_moved_login and not login.client_secret:
+            # The stored client secret was dropped, and nothing has replaced it. That is an error if the login is turned
+            # on. A login that is turned off is simply removed.
             if login.groups:
                 message = "the login's stored client secret is not sent to a new address"
                 raise PistageError(Code.INVALID, message, hint="enter it again under Replace tokens in the console")
@@ -232,7 +248,7 @@ class ForgeConnection(Mutable):
         self.forge, self.credentials = with_login(self.forge, self.credentials, login, ids)
         self.warnings += setup.warnings
         # The OAuth application's redirect URI must lead to the masters. It is in doubt if their address has changed,
-        # and the provider does not report redirect URIs.
+        # and the provider does not report redirect URIs. The login is then shown as broken until somebody logs in.
         if setup.has_wrong_address or setup.is_address_in_doubt:
             self.forge = self.store.with_redirect_problem(self.forge)
 

@@ -4,6 +4,9 @@ A request is first sent with the credentials at hand, if any. The registry may r
 response whose WWW-Authenticate header asks for Basic credentials or names a token service. The client then obtains an
 Authorization header and repeats the request.
 
+In the code, a `challenge` is that whole response (an `_Answer`), and its `challenges` are the parsed header. Requests
+pass through three layers: `_fetch` handles challenges, `_follow` handles redirects, and `_send_once` speaks HTTP.
+
 A tag check is a HEAD request that asks which digest a tag has.
 
 A RegistryError has a `pause_s` if the request may be retried after that delay. With None, it is not retried.
@@ -87,8 +90,8 @@ class TagCheckMemory:
 class ImageRepository:
     """A client for one repository of the registry at `base`. Every failure raises RegistryError.
 
-    The credentials are used only for challenges from that origin. Any other origin, reached through a redirect, gets an
-    anonymous token.
+    The credentials are used only for challenges from that origin, and are also sent to the token service that such a
+    challenge names. Any other origin, reached through a redirect, gets an anonymous token.
 
     Downloads are cached in `files`, if given. What was downloaded with credentials is reused only after the registry
     has accepted this client's credentials. Tag checks use and update `memory`, if given.
@@ -158,6 +161,7 @@ class ImageRepository:
         if (memory := self._memory) is None:
             head = await self._fetch(path, _Request(method="HEAD", accepted=_ACCEPT_MANIFESTS))
         else:
+            # Calls `_check_tag` with an open session, and again with a new one if that fails or is slow.
             head = await memory.connections.send(self.origin, partial(self._check_tag, path, memory))
         return head.headers.get("Docker-Content-Digest", "")
 
@@ -196,7 +200,7 @@ class ImageRepository:
 
     def _forget_access(self) -> None:
         if self._memory is not None:
-            self._memory.accesses.keep(self._access_key, None, 0)
+            self._memory.accesses.keep(self._access_key, None, 0)  # replaces the entry with None, of size 0
 
     async def _reuse_access(self, access: _Access, session: aiohttp.ClientSession) -> None:
         """Authorize the next request with a kept anonymous token, or else by answering the kept challenge again."""
@@ -209,9 +213,9 @@ class ImageRepository:
         if access.anonymous_tokens and now_s - access.issued_s < _ANONYMOUS_TOKEN_KEPT_S:
             self._authorizations |= access.anonymous_tokens
         elif access.challenge is not None:
-            await self._answer_again(access.challenge, session)
+            await self._authorize_again(access.challenge, session)
 
-    async def _answer_again(self, challenge: _Answer, session: aiohttp.ClientSession) -> None:
+    async def _authorize_again(self, challenge: _Answer, session: aiohttp.ClientSession) -> None:
         """Obtain an Authorization header for a challenge from an earlier tag check.
 
         If that fails or is cancelled, forget the challenge, because the token service that it names may be gone.
@@ -247,7 +251,7 @@ class ImageRepository:
     async def _cached_size(self, kind: str, digest: str) -> int:
         """Return the size of a blob or manifest in the cache, or 0 if it is not cached.
 
-        Raises RegistryError if the credentials are refused.
+        A client with a login must first prove it, so this may send a request. Raises RegistryError if it is refused.
         """
         if self._cache is None:
             return 0
@@ -315,7 +319,7 @@ class ImageRepository:
                 failures = 0 if download.received > before else failures + 1
                 if error.pause_s is None or failures > _RESUMES_MAX:
                     raise
-                await asyncio.sleep(error.pause_s * failures)
+                await asyncio.sleep(error.pause_s * failures)  # no pause if this try received data
 
     async def push(self, source: ScopedBlobs | ImageRepository, digest: str, tags: Sequence[str] = ()) -> None:
         """Copy the image or index `digest` from `source` unchanged, and point `tags` at it.
@@ -385,16 +389,16 @@ class ImageRepository:
         challenged_by = set[str]()  # origins
         while answer.status not in request.successes:  # there may be no token yet, or it has expired
             challenge = await self._challenge_behind(answer, request.session)
-            if challenge is None:
+            if challenge is None:  # authentication is not the problem
                 raise self._refusal(answer)
             origin = _origin_of(challenge.url)
-            if origin in challenged_by:
+            if origin in challenged_by:  # it has also rejected the new authorization
                 raise self._refusal(answer)
             challenged_by.add(origin)
             if len(challenged_by) > _CHALLENGES_MAX:
                 raise self._refusal(answer)
             authorization = await self._authorize(challenge, request.session)
-            if not authorization:
+            if not authorization:  # the challenge needs a login that this client lacks, or an unknown scheme
                 raise self._refusal(answer)
             if origin == _origin_of(self._base):
                 # Keep only what `_authorize` needs to answer the challenge again.
@@ -407,18 +411,18 @@ class ImageRepository:
         self._may_read_cache = True
         return answer
 
-    async def _challenge_behind(self, refusal: _Answer, session: aiohttp.ClientSession | None) -> _Answer | None:
+    async def _challenge_behind(self, rejection: _Answer, session: aiohttp.ClientSession | None) -> _Answer | None:
         """Find out how to authenticate to the registry, after the registry rejected a request.
 
-        Return a 401 response that contains the authentication challenge, or None. That may be the rejection itself,
-        `refusal`. Some registries send the challenge only at `/v2/`, which Docker always requests first, so that path
-        is tried too.
+        Return a 401 response that contains the authentication challenge, or None. That may be `rejection` itself.
+        Some registries send the challenge only at `/v2/`, which Docker always requests first. So that path is tried
+        too, unless this client has already authenticated.
         """
-        if refusal.status == 401 and refusal.challenges:
-            return refusal
-        if refusal.status in {401, 403, 404} and not self._authorizations:
+        if rejection.status == 401 and rejection.challenges:
+            return rejection
+        if rejection.status in {401, 403, 404} and not self._authorizations:
             with suppress(RegistryError):
-                answer = await self._follow(self._base / "v2/", _Request(session=session), {})
+                answer = await self._follow(self._base / "v2/", _Request(session=session), authorizations={})
                 return answer if answer.status == 401 else None
         return None
 
@@ -742,7 +746,7 @@ class _Access(Frozen):
     challenge: _Answer | None
     challenged_s: float  # when a challenge was last received
     anonymous_tokens: Mapping[str, str]  # Authorization headers, by origin; empty for a client with a login
-    issued_s: float  # when the tokens were obtained
+    issued_s: float  # when the latest token was obtained
 
 
 class _Token(Model):

@@ -149,8 +149,8 @@ def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCo
             causes = push_attribution.trace_causes(tx.db, codec.from_json(Causes, text))
         else:
             continue
-        # `at` is when the commit arrived. It is 0 if the commit was already there when the repository was added to
-        # Pistage. No accounts are recorded then.
+        # `at` is when the commit arrived. It is 0 if that is unknown, as for a commit that was already there when the
+        # repository was added to Pistage. No accounts are recorded then.
         is_arrival_known = causes.at != 0
         stored = codec.to_json(Causes, causes) if is_arrival_known else None
         tx.db.execute("UPDATE schedule SET causes = ? WHERE id = ?", (stored, schedule_id))

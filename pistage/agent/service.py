@@ -102,8 +102,20 @@ class AgentService:
     4. `_forget` removes the attempt once its runner is done, and the masters have acknowledged its result or have
        abandoned it. `_pending.settle` then remembers its id, so that a delayed duplicate assignment is ignored.
 
-    `_held` returns all attempts in `_pending` and `_entries`. That name is unrelated to a runner's `holds` and
-    `is_held`, which concern steps that are paused for debugging.
+    The journal is the agent's write-ahead log, from which its next process resumes the attempts. A runtime `is_lasting`
+    if its steps keep running without the agent. A runner's `holds` and `is_held` concern steps paused for debugging.
+
+    An attempt can end early in these ways:
+
+    - Refused: it never starts, and is reported as lost.
+    - Cancelled: its steps are stopped, and its cleanup steps still run.
+    - Evicted: it is stopped without cleanup steps, and is reported as lost, so that the task is retried. `recall`
+      evicts it only if it still waits for capacity. `fence_off` evicts it because the lease has expired.
+    - Abandoned: the masters have discarded it, so it is stopped and nothing is reported.
+
+    `_runs` tracks the runs that have networks or volumes here, and removes those once the run has ended and has no
+    attempt left. A run is "bound" to this agent once one of its tasks has begun here that mounts a volume or belongs to
+    a "gang", which is a group of tasks that must share an agent.
 
     `_session.retirement` is "" until the masters take the agent out of service, and then holds their reason.
 
@@ -153,7 +165,7 @@ class AgentService:
         self._offered_gpus: Sequence[Gpu] = ()
         self._lease: Lease | None = None
         self._stopping = asyncio.Event()
-        self._settled = asyncio.Event()  # set when an attempt or a report is done
+        self._settled = asyncio.Event()  # wakes `_wait_until_drained` when an attempt or a report is done
         self._is_open = False  # whether the runtime is open and can start work
         self._journal: Journal | None = None
         self._mask_files = SecretFiles(settings.data_dir / "masks")  # separate from the files of a runtime
@@ -367,13 +379,14 @@ class AgentService:
             # runner yet.
             if assign.attempt_id in self._entries and assign.attempt_id not in self._runners:
                 self._start_runner(self._entries[assign.attempt_id])
-            self._runs.add((assign.run_id,))
+            self._runs.add((assign.run_id,))  # so that `end_others` includes this run
             self._abandon(assign.attempt_id, "its agent is retired")
         self._runs.end_others(())  # no run is live any more, so this ends them all
         await self._wait_until_drained(_LAST_TIDY_S)
         self.request_stop()
 
     async def _stop_when_alone(self) -> None:
+        """Shut down once the agent has gone too long without a master, a task or a run."""
         await self._idleness.until_alone(lambda: self._session.is_connected or self._runs.has_any)
         log.warning("agent=%s exits: no master admitted it within exit_when_idle", self._id)
         self.request_stop()
@@ -404,6 +417,7 @@ class AgentService:
             for assign in self._held()
         )
         refusal = self._admission.refusal_for_hello()
+        # In this message, `is_leaving` only means that the agent accepts no tasks, for whatever reason.
         return Hello(
             info=info, held=tuple(held), is_leaving=bool(refusal), refusal=refusal, config_file=self._config_file
         )
@@ -434,7 +448,8 @@ class AgentService:
         for verdict in welcome.verdicts:
             if not verdict.is_kept:
                 self._abandon(verdict.attempt_id, verdict.reason or "the masters have no record of it")
-        # The ids whose resources must stay. A ChainMap is a live view, so it also has attempts that begin later.
+        # `tidy` removes, in the background, what finished runs have left here, except for the resources of these ids. A
+        # ChainMap is a live view, so it also has attempts that begin later.
         ids_in_use = ChainMap[str, Any](self._entries, self._builders.by_id)
         self._runs.tidy(welcome, ids_in_use)
         self._orphans.cluster_id = welcome.cluster_id
@@ -560,7 +575,7 @@ class AgentService:
         return await runner.shells.serve(asked, line)
 
     def _refuse(self, assign: Assign | UnknownAssign, reason: str) -> None:
-        """Reject an assignment that has not started, so that the masters can reassign it immediately."""
+        """Reject an assignment that has not started, by reporting its attempt as lost."""
         result = Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
         lost = Finished(at=now_ms(), attempt_id=assign.attempt_id, fence=assign.fence, result=result)
         # Return the task to the queue only if the agent is rejecting all new tasks. Otherwise the masters would
@@ -579,7 +594,7 @@ class AgentService:
         if is_retry:
             await self._orphans.sweep_before_retry()
         shortage = await self._housekeeper.make_room()  # describes the lack of disk space, if there still is one
-        # A run whose volumes are on this agent is "bound" to it. Its tasks are accepted despite a shortage.
+        # The tasks of a bound run are accepted despite a shortage, because only its end frees its volumes.
         if shortage and not self._runs.is_bound(pending.assign.run_id):
             self._pending.discard(pending)
             self._refuse_pending(pending, shortage)
@@ -638,7 +653,7 @@ class AgentService:
             builders=self._builders,
             trees=self._trees,
         )
-        for event in entry.events:
+        for event in entry.events:  # an earlier agent process may have recorded them without delivering them
             self._reports.add(event)
         self._runners[entry.attempt_id] = runner
         self._drain_holds(runner)
@@ -671,6 +686,7 @@ class AgentService:
             log.exception("attempt=%s could not be cleaned up", runner.attempt_id)
 
     def _suspend(self, error: JournalError) -> None:
+        """Reject new tasks until the journal can be written again."""
         assert self._journal is not None, "only an open journal can fail"
         if not self._admission.is_suspended:
             self._admission.suspend(str(error))
@@ -700,7 +716,7 @@ class AgentService:
         for attempt_id, entry in list(self._entries.items()):
             if entry.is_over or entry.assign.task.on_partition is OnPartition.CONTINUE:
                 continue
-            if attempt_id not in self._runners:
+            if attempt_id not in self._runners:  # left by an earlier agent process; only a runner can stop its steps
                 self._start_runner(entry)
             runner = self._runners[attempt_id]
             if runner.is_fenced or runner.is_abandoned:
@@ -728,6 +744,7 @@ class AgentService:
                 runner.images.take_answer(image, digest)
 
     def _on_reported(self, number: int, refused: Sequence[str]) -> None:
+        """Handle the acknowledgment of the event batch `number`. `refused` lists the attempts that are outdated."""
         self._settled.set()
         for event in self._reports.on_reported(number):
             runner = self._runners.get(event.attempt_id)

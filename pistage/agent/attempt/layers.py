@@ -10,7 +10,10 @@ set of files), which has three labels:
 Layers also stay on the agent's own disk, where BuildKit would wrongly reuse them in two cases: after a secret has
 changed, because BuildKit leaves secrets out of its cache keys, and after `pistage cache rm`. To prevent this, each
 build gets a salt, which is a hash of the secrets and the generation. The salt is passed as a made-up host name
-(`--add-host`), because BuildKit adds host names to the cache key of every RUN instruction, but not to the image.
+(`--add-host`), because BuildKit adds host names to the cache key of every RUN instruction, but not to the image. It is
+also the namespace of the build's cache mounts (`RUN --mount=type=cache`).
+
+Each step's `_Cache` is saved in the attempt's journal (`entry`), so that it survives a restart of the agent.
 """
 
 from __future__ import annotations
@@ -46,10 +49,16 @@ _WRITES = (_REPOSITORY, True)
 
 
 class _Cache(Frozen, kw_only=False):
-    """The cache of one build. A field that does not apply is ""."""
+    """The cache of one build. A field that does not apply is "".
+
+    If the masters do not keep the layers, only `salt` is set. It then decides which layers on the agent's disk match:
+    "" matches those of all unsalted builds, and a salt that is unique to the attempt matches none.
+    """
 
     salt: str
-    files_hash: str = ""  # the name under which the masters store the layers; without it, they are not stored
+    # The key under which the masters store the layers; without it, they are not stored. The masters choose it. Despite
+    # the name, which comes from the caches of files, it identifies the build and its secrets.
+    files_hash: str = ""
     generation: str = ""  # the id of the run that started the cache
     bundle: str = ""  # the stored layers to restore
     failed_try: str = ""  # the key of the build command that could not read the bundle (see `has_failed`)
@@ -105,6 +114,9 @@ class StoredLayers:
 
         `key` identifies the command: the step's id, with a suffix such as "-retry1" for a retry. If the result is True,
         the caller runs the build again, and `restore` then turns the cache off.
+
+        The failure is saved with its `key`. Asking again about the same command therefore gives True again, even after
+        an agent restart, while a later command gives False.
         """
         cache = self._cache_of(step)
         if cache.bundle and (error := self._take_read_error(step)):
@@ -123,7 +135,9 @@ class StoredLayers:
         cache = self._cache_of(step)
         blobs = self._images.blobs
         with suppress(ExecutionError, RegistryError, OSError):  # after an error, the caller just uses the new digest
-            if digest == cache.image or not cache.generation:
+            is_already_recorded = digest == cache.image
+            is_kept_by_masters = bool(cache.generation)
+            if is_already_recorded or not is_kept_by_masters:
                 return {}
             # If anything below fails, the cache is left without a last image.
             self._save(step, replace(cache, image=""))
@@ -140,6 +154,7 @@ class StoredLayers:
 
     async def store(self, step: Step, options: BuildOptions) -> None:
         """Store the layers that a successful build has exported."""
+        # A build can succeed although it could not read or write its layers, so report such errors now.
         self._warn_of("restored", self._registry.errors.pop(_READS, None))
         self._warn_of("stored", self._registry.errors.pop(_WRITES, None))
         cache = self._cache_of(step)
@@ -151,7 +166,7 @@ class StoredLayers:
                 return  # storing the layers would bring the discarded cache back
             files_hash = cache.files_hash
             if self._images.has_private_base:  # the layers may hold secrets, so no other Git ref may read them
-                files_hash += OWN_REF
+                files_hash += OWN_REF  # the masters recognize such layers by this suffix
             await self._send(replace(cache, files_hash=files_hash), manifest)
 
     def _take_read_error(self, step: Step) -> Exception | None:
@@ -171,7 +186,10 @@ class StoredLayers:
         return labels.get("generation") != cache.generation
 
     async def _ask(self, step: Step, options: BuildOptions) -> FoundLayers:
-        """Ask the masters for the stored layers of this build, with a hash of the secrets that can end up in them."""
+        """Ask the masters for the stored layers of this build, with a hash of the secrets that can end up in them.
+
+        The response's `secrets` is a keyed digest of that hash. Unlike the hash, it is safe to store, so salts use it.
+        """
         uses = secrets_in_layers(step)
         values = self._secrets.variables(step) | self._secrets.files(step)
         tokens = (PROVIDER_TOKEN, ID_TOKEN)  # their values are new in every attempt, so True is hashed instead
@@ -195,11 +213,11 @@ class StoredLayers:
         """
         if not options.uses_cache:
             return None
-        is_kept_by_masters = self._assign.stores_layers and not options.cache_image
-        if not is_kept_by_masters and not secrets_in_layers(step):
-            return _Cache(salt="")  # without a generation and without secrets, the build needs no salt
         if not self._assign.stores_layers:
-            return None  # the build has secrets, and the salt needs a digest of them from the masters
+            # Secrets need a salt, but these masters cannot supply the digest for it.
+            return None if secrets_in_layers(step) else _Cache(salt="")
+        if options.cache_image and not secrets_in_layers(step):
+            return _Cache(salt="")  # without a generation and without secrets, the build needs no salt
         found = await self._ask(step, options)
         if options.cache_image:  # the user's own registry holds the layers, so there is no generation
             return _Cache(salt=short_hash(found.secrets))

@@ -10,6 +10,12 @@ The output of one command is a "part" of the log. The filter has three stages, e
 2. The optional delay lets such a line on stdout take effect before its value is sent on stderr.
 3. The masker hides secrets.
 
+After an agent restart, the new process "reattaches" to a running command, and reads its output again from the start.
+The master skips what it has already stored, so the filter must produce the same bytes as before.
+
+Output can be missing in the middle of a log (a "gap") or at its end (the log is "cut off"). Both get a marker with
+`GapReason.ENGINE`, which says that the output was lost in the runtime.
+
 In names, "kept" means stored by the master.
 """
 
@@ -39,6 +45,7 @@ class StepLogPosition(Frozen):
 
     `commands` is the number of commands that the step had run, including retries and hooks. `kept` is how much of the
     log the master had stored by then. `kept` and `last_bytes` each have one element for stdout and one for stderr.
+    A stream's last byte tells `StepOutput.say` whether the stream ends in the middle of a line.
     """
 
     commands: int
@@ -49,10 +56,14 @@ class StepLogPosition(Frozen):
 class StepOutput:
     """Captures one step's stdout and stderr, masks secrets in them, and sends them to the master.
 
-    A step may run several commands, such as retries and hooks. Their output is appended to the same two logs.
+    A step may run several commands, such as retries and hooks. Their output is appended to the same two logs. For
+    each command, the caller calls `begin_part` and increases `commands`, the runtime calls `write`, and the caller
+    finally calls `end_part`.
+
+    `is_new` means that the master cannot have any of this log yet. Otherwise it is first asked how much it has.
     """
 
-    is_discarding = False  # tells the runtime that this sink needs the output
+    is_discarding = False  # tells the runtime that the output it writes here is needed
 
     def __init__(
         self, outbox: Outbox, attempt_id: str, step: str, *, is_new: bool, masks: Masks, added: AddedMasks | None = None
@@ -87,7 +98,8 @@ class StepOutput:
     async def end_part(self) -> None:
         """Finish capturing the output of the step's current command.
 
-        Its last bytes, withheld in case they were the start of a secret, are now sent.
+        Its last bytes, withheld in case they were the start of a secret, are now sent. The filter's three stages are
+        flushed in order, each for both streams, so that a last `::add-mask::` on stdout still applies to stderr.
         """
         for stream in self._streams.values():
             async with stream.lock:
@@ -97,10 +109,10 @@ class StepOutput:
             async with stream.lock:
                 await stream.filter.flush_masker()
         if self._added is not None:
-            await self._added.refresh()
+            await self._added.refresh()  # passes the added masks on, for use outside this log
 
     async def release_delayed(self) -> None:
-        """Send delayed output once it is due. Cancel this only after `end_part`."""
+        """Keep sending delayed output as it becomes due, until cancelled. Cancel this only after `end_part`."""
         if self.settings.delay is not None:
             await self.settings.delay.send_when_due()
 
@@ -206,7 +218,7 @@ class StepOutput:
 
     @property
     def tail_bytes(self) -> int:
-        """Return how much of stderr is kept for `last_words`."""
+        """Return how many of the last bytes of stderr stay in memory for `last_words`."""
         return self._streams[STDERR].sent.tail_bytes
 
     @tail_bytes.setter

@@ -30,12 +30,18 @@ class StepTries:
 
     A "try" is one run of the step's own command. Tries are numbered from 0, and the `reentry` hooks run before each but
     the first. If the last try fails, the step may be paused for debugging (a "hold"), and each resume adds a try. The
-    `failed` hooks run last, unless the step has succeeded.
+    `failed` hooks run last, unless the step has succeeded. `step.retries` is the maximum number of retries, and
+    `step.retried` lists the kinds of failure that cause one. `hold.tries` counts the tries before a pause, so it is
+    also the number of the next try. The log shows try numbers from 1.
 
     A "stop" is a request to end the attempt early, such as a cancellation. `cases` are the step's `when` conditions,
     such as `always`, which decide whether the step may continue after a stop. `bounds` are the `cases` together with
     the step's deadline. `stops.is_over(cases)` tells whether a stop forbids such a step to go on, and `stops.scope`
-    interrupts its block with StoppedError when that happens or the deadline passes.
+    interrupts its block with StoppedError when that happens or the deadline passes. Without arguments, any stop
+    interrupts the block. The `failed` hooks count as `when: failure` steps, so `When.FAILURE` is added to their cases.
+
+    `step.build` is a step's `build` key, and `active.build` is that build as prepared for this attempt. `step.as_build`
+    is set for both `build` and `publish` steps. `engine.builds` moves the images and layers of all the task's builds.
 
     A `key` identifies one command of a step, such as "<step id>-retry1".
     """
@@ -105,7 +111,9 @@ class StepTries:
         failure = await self._bring_edits(active, hold, cases)
         edits_took_ms = now_ms() - edits_began_ms  # this time does not count toward the step's timeout
         bounds = StopConditions(self._deadline(active.step, since=resumed_at_ms + edits_took_ms), cases)
-        return failure or await self._result_of_try(active, hold.tries, bounds)
+        if failure is not None:
+            return failure
+        return await self._result_of_try(active, hold.tries, bounds)
 
     async def _bring_edits(self, active: ActiveStep, hold: StepHold, cases: Cases) -> Result | None:
         """Copy the user's local file edits into the workspace before a paused step is resumed.
@@ -157,7 +165,7 @@ class StepTries:
     async def _hold(self, active: ActiveStep, result: Result, tries: int) -> StepHold | None:
         """Pause a failed step so that a user can debug it, and return the record of the pause.
 
-        Return None if the step did not fail or may not be paused.
+        Return None if the step did not fail, may not be paused, or may have lost the end of its log (`is_cut_off`).
 
         The pause starts only after the master has received the step's complete log.
         """
@@ -165,7 +173,7 @@ class StepTries:
         output = active.output
         if result.state is not State.FAILED or output.is_cut_off:
             return None
-        if step.as_build or not self._holds.may_hold(step):  # `as_build` is set for `build` and `publish` steps
+        if step.as_build or not self._holds.may_hold(step):
             return None
         try:
             async with self._stops.scope():
@@ -174,7 +182,8 @@ class StepTries:
             return None
         if not self._holds.may_hold(step):  # may have changed during the wait
             return None
-        return await self._holds.begin(step, active.with_hint(result, self._assign.task), tries=tries, output=place)
+        with_probable_cause = active.with_hint(result, self._assign.task)  # judged from the end of the log
+        return await self._holds.begin(step, with_probable_cause, tries=tries, output=place)
 
     async def _result_of_try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Result:
         """Run one try and return its result. Raise StoppedError if a stop leaves no time even for `failed` hooks."""
@@ -186,9 +195,10 @@ class StepTries:
         except StoppedError as interruption:
             if self._stops.is_over(bounds.cases | {When.FAILURE}):
                 raise
-            return self._progress.interrupted(step, interruption)
+            return self._progress.interrupted(step, interruption)  # the result of the timeout or the stop
         except ExecutionError as error:
-            # The agent pushes for a `build` or `publish` step itself, so an error there fails only this try.
+            # The agent pushes for a `build` or `publish` step itself, so an error there fails only this try. That does
+            # not apply if the attempt is lost, or if the end of the output may be missing (`is_cut_off`).
             if step.as_build is None or error.failure is FailureClass.LOST or error.is_cut_off:
                 raise
             return results.failed(error.failure, error.reason, error.exit_code)
@@ -199,7 +209,7 @@ class StepTries:
         # the log is not marked as incomplete.
         active.output.commands = 1
         await self._runner.report_started(active.step)
-        async with self._stops.scope(*bounds):
+        async with self._stops.scope(bounds.deadline, cases=bounds.cases):
             await self._publish(active)
         return Result(state=State.SUCCEEDED, exit_code=0)
 
@@ -207,7 +217,7 @@ class StepTries:
         """Run the `reentry` hooks of a retry, then the step's command. After a build, store its image and layers."""
         step = active.step
         build = active.build
-        active.annotations.clear()
+        active.annotations.clear()  # drops the messages, such as `::error::` lines, of an earlier try
         if number:
             ended = await self._hooks(active, f"reentry{number}", step.reentry, bounds)
             if ended.code != 0:
@@ -246,6 +256,7 @@ class StepTries:
         return await self._runner.run(active, replace(command, env=env), bounds)
 
     async def _run_command(self, active: ActiveStep, key: str, bounds: StopConditions) -> Exit:
+        """Run the step's own command once. If the task has a private Docker engine, prepare that engine first."""
         step = active.step
         build = active.build
         command = self._commands.command_of(step, key, build)
@@ -268,6 +279,7 @@ class StepTries:
         return ended
 
     async def _hooks(self, active: ActiveStep, kind: str, scripts: tuple[str, ...], bounds: StopConditions) -> Exit:
+        """Run `scripts` in order until one fails. `kind`, such as "failed", becomes part of their keys."""
         step = active.step
         for number, script in enumerate(scripts):
             command = self._commands.command_of(step, f"{step.id}-{kind}-{number}", active.build, script=script)

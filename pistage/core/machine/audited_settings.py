@@ -29,6 +29,14 @@ AFTER = "after."
 
 #: The audited settings of each table: column names, or `column.field` for a field of a JSON column. Each value is one
 #: list of names, separated by whitespace. Where it is joined from several strings, the division has no meaning.
+#:
+#: Some names need an explanation:
+#: - `known_by` lists the users who have seen a token, or who created the token that set an object up.
+#: - `value_index` is the log index at which a secret's value was set. It shows a change without revealing the value.
+#: - `standing` tells whether a repository was replaced or transferred at its Git provider.
+#: - `once` is set for agents that run only one task each.
+#: - A `branch_suspension` withdraws the rights of a branch whose name may have been reused, until an admin renews it
+#:   (`renewed_at`). `suspension` is its older form, with a row for each secret, so both tables have the same label.
 SHOWN: Final = {
     "user": "name kind is_operator is_operator_by_group subject groups",
     "linked_account": "account_id login",
@@ -71,6 +79,9 @@ _LABELS: Final = {
 }
 _NAMED: Final = "WHERE project = {project} AND name = {name}"
 _OF_SUBJECT: Final = "WHERE user = (SELECT name FROM user WHERE subject = {subject})"
+#: Maps kinds of commands to the rows that they may change. Each string is the part of a query after FROM. In it,
+#: `{name}` stands for the command's field `name`; an f-string has to write that as `{{name}}`. If several rows have the
+#: same label, the last one is recorded, so an ORDER BY decides which one that is.
 _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
     (c.AddUser, c.SetOperator, c.RemoveUser): (
         "user WHERE name = {name}",
@@ -114,8 +125,7 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
     (c.InviteAgents, c.RevokeInvitation): ("agent_invitation WHERE digest = {digest}",),
     (c.AdmitAgent, c.RevokeAgent): ("agent_credential WHERE agent_id = {agent_id} ORDER BY at DESC, digest LIMIT 1",),
 }
-#: The rows that each kind of command may change: a table and a condition, with fields of the command in braces. If
-#: several rows have the same label, the last one is recorded, so an ORDER BY decides which one that is.
+#: `_ROWS` with one entry for each kind of command.
 ROWS_OF: Final = {kind: rows for kinds, rows in _ROWS.items() for kind in kinds}
 _FIELD: Final = re.compile(r"\{([\w.]+)\}")
 #: The prefixes of boolean columns, which SQLite stores as 0 or 1.
@@ -149,10 +159,15 @@ def changes_between(before: Settings, after: Settings) -> Iterator[tuple[str, st
     for name in sorted(before.keys() | after.keys()):
         if before.get(name) == after.get(name):
             continue
-        value_by_side = {side: one[name] for side, one in ((BEFORE, before), (AFTER, after)) if name in one}
+        value_by_side: Settings = {}
+        if name in before:
+            value_by_side[BEFORE] = before[name]
+        if name in after:
+            value_by_side[AFTER] = after[name]
         is_added_or_removed = len(value_by_side) == 1
         if is_added_or_removed and all(map(_is_empty, value_by_side.values())):
             continue
+        # A name can include a label that a user chose, such as a branch, so it is made printable like a value.
         for side, value in value_by_side.items():
             yield side + str(detail_of(name)), detail_of(value)
 
@@ -162,10 +177,12 @@ def merged(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, An
 
     For example, a role that changes from viewer to runner and then to admin is recorded as going from viewer to admin.
     """
-    kept = {name: value for name, value in earlier.items() if name.startswith((BEFORE, AFTER))}
-    changed_earlier = {name.partition(".")[2] for name in kept}  # the names without "before." or "after."
-    ignored = {BEFORE + setting for setting in changed_earlier}
-    return kept | {name: value for name, value in later.items() if name not in ignored}
+    earlier_changes = {name: value for name, value in earlier.items() if name.startswith((BEFORE, AFTER))}
+    changed_settings = {name.partition(".")[2] for name in earlier_changes}  # the names without "before." or "after."
+    # For these settings, the later command's old value existed only between the two commands. That includes a setting
+    # that the earlier command added, which must remain without an old value.
+    intermediate = {BEFORE + setting for setting in changed_settings}
+    return earlier_changes | {name: value for name, value in later.items() if name not in intermediate}
 
 
 def detail_of(value: Any) -> str | int | bool:
@@ -190,7 +207,8 @@ def _read(table: str, column: str, field: str, value: Any) -> Any:
         return bool(value) if column.startswith(_FLAGS) else value
     with suppress(ValueError, AttributeError):  # a corrupt row must not crash every master
         value = json.loads(value).get(field)
-        if (table, field) == ("forge", "followed"):  # older masters omit an empty list, so [] counts as missing
+        # Older masters omit an empty list here. [] counts as missing, so that the difference is not seen as a change.
+        if (table, field) == ("forge", "followed"):
             return value or None
         return redacted_url(value) if (table, field) == ("receiver", "url") else value
     return None

@@ -10,9 +10,18 @@ Two terms describe an upload:
 - It is "inexact" if its name or its existence is not certain: it is in a matrix, has a condition or a computed name, or
   may fail. A later job can download an inexact upload only if it is a copy.
 
-A converter takes the `ActionStep` that uses the action. `step.source(key)`, `step.text(key)` and `step.lines(key)` read
-an input of the action and mark it as handled. `step.scope.step` is the Pistage step that is being built.
-`step.state` is the job status in which the step runs: "success", "failure" or "always".
+A converter takes the `ActionStep` that uses the action:
+
+- `step.given` has the action's unhandled inputs. `step.source(key)` takes one out as written, `step.text(key)` with its
+  expressions evaluated, and `step.lines(key)` as a list. `step.say` tells the user about a change in behavior.
+- `step.state` is the job status in which the step runs: "success", "failure" or "always".
+- `step.job` is the GitHub job. Its `earlier` has the jobs that it needs, its `later` has its own remaining steps, and
+  its `uploads` has the uploads of the whole workflow.
+- `step.scope.step` is the Pistage step that is being built, and `step.scope.jobs` lists the matrix jobs that run it.
+
+`step.scope.terms` splits a string such as `logs-${{ matrix.os }}` into "terms": literal text and expressions. The
+importer can compute a `KnownTerm`, whose `texts` has one value for each matrix job. A `RunningTerm`, such as a secret,
+is known only while a step runs. `word` converts to shell text for double quotes, and `template` to a Pistage template.
 
 An `UploadedArtifact` has two names. For `logs-${{ matrix.os }}`, its `written` is the pattern `logs-*` for the name on
 GitHub, and its `name` in Pistage is `logs`.
@@ -64,6 +73,7 @@ def _upload(step: ActionStep) -> str:
     is_inexact_for_later_jobs = is_inexact and job.is_needed  # a job that needs this one may download it
     # `is_tested_by_script` means that only the shell can evaluate the step's `if`, so a script must do the copying.
     is_copy = workspace_paths is None or is_inexact_for_later_jobs or step.is_tested_by_script
+    # This comes before the task is changed, because it raises if the paths cannot be copied.
     copy_script = _copy_script(step, lines) if is_copy else ""
     artifacts = job.task.setdefault("artifacts", {})
     name = _unused_name(name_pattern, artifacts)
@@ -127,7 +137,7 @@ def _mark_place_of_upload(step: ActionStep, name: str) -> str:
     if step.is_unconditional and all(map(_is_upload, step.job.later)):
         return ""
     step.scope.step["name"] = f"Upload the artifact {name}"[:100]
-    return "true"
+    return "true"  # the shell command that does nothing
 
 
 def _hidden_exclusions(step: ActionStep, name: str, lines: list[str]) -> list[str]:
@@ -142,7 +152,8 @@ def _hidden_exclusions(step: ActionStep, name: str, lines: list[str]) -> list[st
 
 def _names_hidden_file(path: str) -> bool:
     """Return whether `path` is not an exclusion, and has a part that starts with a dot."""
-    return re.search(r"^(?!!)(?:.*/)?\.\w", re.sub(EMBEDDED, "x", path)) is not None
+    without_expressions = re.sub(EMBEDDED, "x", path)  # a dot inside `${{ … }}` is not part of the path
+    return re.search(r"^(?!!)(?:.*/)?\.\w", without_expressions) is not None
 
 
 def _is_upload(node: Node) -> bool:
@@ -184,7 +195,7 @@ def _glob(step: ActionStep, source: str) -> str:
         if len(set(texts.values())) == 1:  # the same text in all matrix jobs: escape it, except for its wildcards
             parts.append(re.sub(r"[^\w/.*?\[\]~@+,=-]", r"\\\g<0>", texts[step.scope.jobs[0]]))
         elif any(map(_WILDCARD.search, texts.values())):  # the quotes below would disable these wildcards
-            raise VariesError(texts)
+            raise VariesError(texts)  # the importer then writes one copy of the step for each text
         else:
             parts.append(f'"{step.scope.word(term)}"')
     return "".join(parts)
@@ -364,7 +375,7 @@ def _release(step: ActionStep) -> None:
     for name, keys in _OF_RELEASE.items():
         source = _release_source(step, name, keys.split())
         if _needs_script(step, source) and name in {"tag", "name", "notes", "files"}:
-            step.export(source, f"PUBLISH_RELEASE_{name.upper()}")
+            step.export(source, f"PUBLISH_RELEASE_{name.upper()}")  # a script step before this one sets the variable
         else:
             given[name] = _release_value(step, name, source)
     step.scope.step.update({"dep": "Publish Release", "with": {key: value for key, value in given.items() if value}})
@@ -395,7 +406,9 @@ def _release_value(step: ActionStep, name: str, source: str) -> object:
     if name == "files":
         return [step.scope.template(one) for one in source.splitlines()]
     value = step.scope.template(source)
-    return value if name == "latest" else {"true": True, "false": False}.get(value, value)
+    if name == "latest":  # its options are strings: "auto", "true", "false" and "legacy"
+        return value
+    return {"true": True, "false": False}.get(value, value)
 
 
 def _create_release(step: ActionStep) -> None:
@@ -416,6 +429,7 @@ def _release_asset(step: ActionStep) -> None:
     name = step.source("asset_name")
     if name and name != posixpath.basename(path):
         # The asset has another name than its file, so a script step before the release copies the file to that name.
+        # `prepare` adds a line to that script step. `preparing.word` gives it the variables that the line needs.
         preparing = replace(step, scope=replace(step.scope, step=step.preparation))
         step.prepare(f"mkdir -p {_UPLOADS}; echo '*' >{_UPLOADS}/.gitignore")
         step.prepare(f'cp "{preparing.word(path)}" "{_UPLOADS}/{preparing.word(name)}"')

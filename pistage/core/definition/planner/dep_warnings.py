@@ -3,9 +3,14 @@
 An action is a reusable pipeline. With `call`, its tasks stay separate tasks. With `dep`, they become steps of the
 calling task, so keys such as `retry` and `timeout` work differently. The functions use these names:
 
-- `use` is one use of the action. Its `caller` is the position of the `dep` step, or None for the root file itself.
-- `group` is one task of the action, and `own` has the settings of `group`.
-- `task` is the calling task. `outer` has its settings, and `retry` has its retries.
+- `use` is one use of the action. Its `caller` is the report of the calling file together with the position of the `dep`
+  step in it, or None for the root file itself.
+- `group` is one task of the action as written, and `own` has its parsed settings.
+- `task` is the calling task. `outer` has its parsed settings, and `retry` is its retry policy.
+
+A `retry` key, such as `own.retry`, is parsed for two uses. For a whole task, `.task` is the policy, whose `limits` has
+the number of retries for each kind of failure. For a single step, `.limit` is the number of retries, and `.in_place`
+lists the kinds of failure after which the step runs again in its container.
 
 The helpers yield pairs of a change and its remedy. The remedy is "" if only `call` can avoid the change. In their
 texts, "this task" is the calling task, and "its" refers to the action.
@@ -44,7 +49,6 @@ def check_meaning(use: CallSite, group: TaskSource, own: SharedSettings, task: T
         return
     report, at = use.caller
     outer = task.settings
-    # A `retry` key is parsed both for a task and for a step. Its attribute `task` is the policy for a whole task.
     retry = outer.retry.task if outer.retry else task.retry
     changes = [
         *_changed_retries(group, own, retry),
@@ -90,18 +94,21 @@ def _ignored_keys(
 ) -> Iterator[tuple[str, str]]:
     """Report the action's keys that apply to a whole task or run, such as `may_fail`, because `dep` ignores them.
 
-    A key is not reported if the caller sets it too.
+    A key is not reported if the caller makes up for it.
     """
+    # `fields` has parsed values by (class, field name). For a key such as `queue_timeout`, the caller needs the same
+    # value.
     keys = [
         _OF_TASKS[plan_field]
         for plan_field, value in own.fields.items()
         if plan_field in _OF_TASKS and task.settings.fields.get(plan_field) != value
     ]
-    written: dict[str, object] = {key: definition.node.get(key) for key in OF_WHOLE_RUNS}
-    written |= {"may_fail": group.may_fail, "paths": group.paths}
-    if task.checkout:
-        written["checkout"] = group.checkout or definition.node.get("checkout")
-    keys += [key for key, value in written.items() if value and key not in task.written_keys]
+    # For the remaining keys, it is enough that the caller has the key, with any value.
+    in_action: dict[str, object] = {key: definition.node.get(key) for key in OF_WHOLE_RUNS}
+    in_action |= {"may_fail": group.may_fail, "paths": group.paths}
+    if task.checkout:  # checkout options matter only if the calling task checks out a commit
+        in_action["checkout"] = group.checkout or definition.node.get("checkout")
+    keys += [key for key, value in in_action.items() if value and key not in task.written_keys]
     for key in keys:
         yield f"its '{key}' is ignored", f"write '{key}' in this {'pipeline' if key in OF_WHOLE_RUNS else 'task'}"
 
@@ -144,14 +151,19 @@ class StorageUsers(Mutable):
         if use.caller is None:
             self._of_caller.update(used)
         elif use.skip_reason is None:
-            jobs = 2 if "matrix" in task.written_keys else 1  # a matrix makes the same call several times
+            # A matrix makes the same call several times. Two are enough, since `check` only looks for a second call.
+            jobs = 2 if "matrix" in task.written_keys else 1
             _report, dep_step = use.caller
+            # This method runs for each task and step of the action. The key makes them all count as the same call.
             calls = [(task.name, id(dep_step), job) for job in range(jobs)]
             for one in used:
                 self._calls.setdefault(one, {}).update(dict.fromkeys(calls, use.caller))
 
     def check(self, meant: Container[Storage]) -> None:
-        """Warn about each volume or network that several calls share, unless it is `meant` to be shared."""
+        """Warn about each volume or network that several calls share.
+
+        `meant` has those that are shared on purpose: they are external, or the calling pipeline declares them.
+        """
         for (kind, name), calls in self._calls.items():
             if len(calls) > 1 and (kind, name) not in meant and (kind, name) not in self._of_caller:
                 report, at = [*calls.values()][1]  # warn at the second call

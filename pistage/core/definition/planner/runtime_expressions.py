@@ -1,7 +1,12 @@
 """Evaluation of a task's runtime expressions and matrix jobs, once all of its dependencies have finished.
 
 `task.late` lists the runtime expressions as `LateValue`s. The field `at` of each is the id of the step or container
-that it belongs to, or "" for the whole task. A leg is a matrix job.
+that it belongs to, or "" for the whole task. Its `text.template` is the expression as written. What its `name` means
+depends on its `kind`: the name of a variable, a matrix list or an agent label, or else a path pattern. For example,
+`env: {V: "{{ .needs.build.outputs.version }}"}` gives the kind ENV, a step's id as `at`, and the name "V".
+
+`needed` holds the task's finished dependencies. A leg is a matrix job. A "call" is a task that runs another pipeline,
+whose tasks are its "members". A call with a matrix runs that pipeline several times, and each repetition is an "item".
 
 `Fuel` is a budget that limits the work of evaluating templates.
 """
@@ -48,7 +53,8 @@ from pistage.core.values.text import strip_invisible
 from pistage.value import Frozen, replace
 
 _WHOLE_TASK = ""  # in place of a step id
-#: The kinds whose value is left as "". A matrix's lists become jobs, and `SplitResolver` fills in a job's files.
+#: The kinds whose value is left as "". A matrix's lists become jobs instead. SHARE is a job's share of the test files
+#: in a task with `split`, which the leader fills in separately.
 _WITHOUT_VALUE = frozenset({LateKind.MATRIX, LateKind.SHARE})
 
 
@@ -161,7 +167,7 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
     # A condition of the whole task that reads no matrix value is the same for all jobs, so it is decided first.
     conditions = (one for one in task.late if one.kind is LateKind.WHEN and one.at == _WHOLE_TASK)
     common_conditions = [one for one in conditions if not _reads_matrix(one)]
-    reason = _reasons_to_skip(common_conditions, {}, evaluation, needed).get(_WHOLE_TASK)
+    reason = _reasons_to_skip(common_conditions, known={}, evaluation=evaluation, needed=needed).get(_WHOLE_TASK)
     if reason:
         return ResolvedTask(skip_reason=reason)
     lists, skipped = _lists_of(task, evaluation, needed)
@@ -189,11 +195,13 @@ def _resolved_legs(
 ) -> list[ResolvedLeg]:
     """Evaluate the expressions of each matrix job, with that job's values as `.matrix`.
 
-    The jobs may have different plans, which are the task's "variants". These were made before the run, so a job fails
-    the task if its combination of values was not foreseen and has no variant.
+    The jobs may have different plans, which are the task's "variants". Before the run, one was made for each
+    combination of the values that are written in the file. An output can cause items of the matrix's `include` to merge
+    into a combination that was not foreseen. That job has no variant, and fails the task.
 
-    `task.unchanged_jobs` says which jobs the task's `paths` skip. Its `paths` have placeholders for matrix values. Its
-    `patterns` are the filled-in forms that have not changed since the matrix last passed, in the run `passed_in`.
+    A task's key `paths` can skip single jobs. For example, `unchanged_jobs.paths` is `services/{{ .matrix.name }}`, and
+    `unchanged_jobs.patterns` has `services/api` because nothing there has changed since the matrix last passed, in the
+    run `passed_in`. The job with the name `api` is then skipped.
     """
     made = []
     size = 0
@@ -275,7 +283,7 @@ def _skipped_source(one: LateValue, needed: Sequence[NeededTask]) -> str | None:
             sources.append(_source_of(tasks[task_name], output))
     unsuccessful = {source.name: source.state for source in sources if source.state is not State.SUCCEEDED}
     were_all_skipped = set(unsuccessful.values()) == {State.SKIPPED}
-    return min(unsuccessful) if were_all_skipped else None
+    return min(unsuccessful) if were_all_skipped else None  # any of the names would do; take the alphabetically first
 
 
 def _source_of(task: NeededTask, output: str) -> NeededTask:
@@ -317,8 +325,8 @@ def _resolved(
     Conditions are evaluated first, so that values needed only by skipped steps are never evaluated. For a matrix job,
     `matrix` holds its values as text.
     """
-    planned = {step.id: step.skip_reason for step in task.steps() if step.skip_reason is not None}
-    skipped = _reasons_to_skip(task.late, planned, evaluation, needed)
+    skipped_by_plan = {step.id: step.skip_reason for step in task.steps() if step.skip_reason is not None}
+    skipped = _reasons_to_skip(task.late, skipped_by_plan, evaluation, needed)
     if _WHOLE_TASK in skipped:
         return ResolvedTask(skip_reason=skipped[_WHOLE_TASK])
     running = [step for step in task.steps() if step.id not in skipped]
@@ -369,6 +377,7 @@ def _has_planned_image(task: Task, step: Step) -> bool:
 
 
 def _is_shared_parameter(one: LateValue) -> bool:
+    """Return whether `one` is a parameter that the plan stores once for all steps that have `shares_parameters`."""
     return one.kind is LateKind.PARAMETER and one.at == _WHOLE_TASK
 
 
@@ -415,8 +424,8 @@ def _holds(value: Value) -> bool:
 def _constraints(one: LateValue, text: str) -> list[Constraint]:
     """Convert the evaluated `text` of an `agent` setting into constraints.
 
-    If `one.name` names a label, such as `os`, the text is its allowed value, or a JSON list of such values. Otherwise
-    the text consists of whole selectors, such as `gpu=true`.
+    If `one.name` names a label, such as `os`, the text is its allowed value or, with `is_structure`, a JSON list of
+    such values. Otherwise the text consists of whole selectors, such as `gpu=true`.
     """
     if one.name:
         values = tuple(text_of(item, Fuel()) for item in loads(text)) if one.text.is_structure else (text,)

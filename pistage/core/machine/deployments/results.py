@@ -2,11 +2,19 @@
 
 A deployment takes its environment's lock before it runs. `begun` numbers the deployments of an environment in the order
 in which they took the lock, and is NULL for a deployment that never did. A "verdict" is the leader's decision whether a
-waiting deployment may proceed. `age` orders deployments by their creation: despite the name, a higher value is newer.
+waiting deployment may proceed, and `is_stale` marks a deployment that awaits one. An environment's `fence` changes
+whenever its history does, which invalidates the earlier verdicts.
 
-A task is identified by `key.id`, which is its run's id and its position in the run. In the SQL, a matrix job has the
-position of its matrix in `leg_of`, so `?2 IN (position, leg_of)` selects the task at position ?2 and its matrix jobs.
-`HERE` and `NAMED` select an environment's deployments and its own row, by its project (?1), name (?2) and scope (?3).
+A deployment's "tests" are later tasks of its run that check it, such as a smoke test. A test that has begun keeps the
+lock, so that it cannot pass against the next deployment. `is_kept` protects a deployment's run from deletion, so that
+the environment can be rolled back to it.
+
+The numbered parameters in the SQL come from one of two keys:
+
+- A task's `key.id` is its run's id (?1) and its position in the run (?2). A matrix job has the position of its matrix
+  in `leg_of`, so `?2 IN (position, leg_of)` selects the task and its matrix jobs.
+- An `environment_key` is a project (?1), a name (?2) and a scope (?3). The scope is usually the owning repository,
+  since each can have its own `production`. `HERE` selects that environment's deployments, and `NAMED` its own row.
 """
 
 from __future__ import annotations
@@ -28,7 +36,8 @@ from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.repositories.environments import DeploymentState
 
 # Ends the unfinished deployment of a task. The parameters are the final state, the reason, the time, the run's id and
-# the task's position. A deployment that is still `planned` never became ready, and so ends as `skipped`.
+# the task's position. A deployment that is still `planned` never became ready, and so ends as `skipped`. `WAITING`
+# lists the states between `planned` and `running`, in which it waits for a verdict, a person or the lock.
 _END: Final = f"""
 UPDATE deployment SET state = IIF(state = 'planned', 'skipped', ?), reason = ?, finished_at = ?, is_stale = 0
 WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state IN ('planned', 'running'))
@@ -49,6 +58,7 @@ WHERE run_id = ?1 AND position = ?2
 _FAILED_JOB: Final = """
 SELECT name FROM task WHERE run_id = ? AND leg_of = ? AND state IN ('failed', 'lost') ORDER BY position LIMIT 1
 """
+# Selects a row if the task has had any attempt. This is the older, coarser form of `HAS_STARTED`.
 _HAS_RUN: Final = "SELECT 1 FROM task WHERE run_id = ?1 AND ?2 IN (position, leg_of) AND attempts > 0"
 #: Selects a row if the task at ?1 and ?2 has started a step. A lost attempt may have started one without reporting it.
 HAS_STARTED: Final = """
@@ -56,14 +66,12 @@ SELECT 1 FROM task JOIN attempt USING (run_id, position) WHERE run_id = ?1 AND ?
 AND (attempt.state IN ('lost', 'succeeded')
      OR EXISTS (SELECT 1 FROM step WHERE attempt_id = attempt.id AND step.started_at IS NOT NULL))
 """
-# Updates an environment after a deployment has held its lock but never ran. ?4 is the current log index. Setting
-# `fence` to that index invalidates the verdicts that relied on the deployment.
-#
-# Despite its name, `is_known` has three values. They tell what has started since the last restore from a backup:
-# - 1: the normal case. The comparison `(is_known = 1)` yields 1, so the value stays.
-# - 2: only this deployment has started. It never ran, so the value goes back to 0, which the comparison yields.
-# - 0: no deployment has started, so this one comes from the backup. It may have run after the backup was taken, so
-#   `AND is_known` selects no row, and nothing changes.
+# Undoes, in an environment's row, a deployment that held the lock but never ran. Despite its name, `is_known` has three
+# values: normally 1, but 0 after a restore from a backup, and 2 while only one deployment has started since then.
+# - `fence = ?4` stores the current log index, which invalidates the verdicts that relied on the deployment.
+# - `is_known = (is_known = 1)` leaves a 1 as it is, and turns a 2 back into 0.
+# - `AND is_known` changes no row if the value is 0. The deployment then comes from the backup, and may have run after
+#   the backup was taken, so it must stay in the history.
 _TAKE_BACK: Final = f"UPDATE environment SET fence = ?4, is_known = (is_known = 1) WHERE {NAMED} AND is_known"
 
 
@@ -76,14 +84,14 @@ def has_started(db: sqlite3.Connection, key: TaskKey) -> bool:
 def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: Reason | str) -> None:
     """Record the result of a finished task's deployment, and release the environment's lock.
 
-    Nothing happens if the task has no unfinished deployment. A matrix that succeeds only because of `may_fail` counts
-    as a failed deployment.
+    The task need not deploy anything. A matrix that succeeds only because of `may_fail` counts as a failed deployment.
 
     A deployment that held the lock but started no step has not changed the environment, and is removed from its
     history. Any decision that the leader based on that deployment becomes invalid.
     """
     if tx.db.execute("SELECT 1 FROM deployment WHERE run_id = ?", (key.run_id,)).fetchone() is None:
         return
+    # The task may be a test whose end frees the lock, so wake the leader if the run has such tests.
     deployment_tests.note_progress(tx, key.run_id)
     stored = stored_reason(tx, reason)
     ended = tx.db.execute(_END, (state, stored, tx.at, *key.id)).fetchall()  # at most one row
@@ -107,18 +115,20 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
             tx.db.execute(f"UPDATE deployment SET is_kept = 0 WHERE {HERE} AND is_kept", environment_key)
             tx.db.execute(f"UPDATE environment SET rollback_run = '' WHERE {NAMED}", environment_key)
         else:
-            keep_releases(tx, environment_key, begun)  # for rollbacks
-            # Masters that are too old to pause environments do not store the URL either.
+            keep_releases(tx, environment_key, begun)  # sets `is_kept` for the deployments that rollbacks need
+            # `has_pauses` is only a version check here: older masters do not store the URL.
             if environment_scopes.has_pauses(tx.db):
                 tx.db.execute(_KEEP_URL, key.id)
         # Store which tasks test this deployment. That normally happens when it takes the lock, but not if some
         # masters were too old at that time.
         deployment_tests.record(tx, key)
 
-    # Remove a deployment that never ran from the environment's history.
+    # Remove a deployment that never ran from the environment's history, unless `_TAKE_BACK` declines to undo it.
     has_run = state is State.SUCCEEDED or has_started(tx.db, key)
     if not has_run and tx.db.execute(_TAKE_BACK, (*environment_key, tx.index)).rowcount:
         tx.db.execute("UPDATE deployment SET begun = NULL, tests = NULL WHERE run_id = ? AND position = ?", key.id)
 
     if environment_scopes.is_scoped(tx.db):
-        compare_again(tx, environment_key, age)  # this deployment may have superseded some that are waiting
+        # Ask the leader which waiting deployments this one has superseded. `age` orders deployments by their creation,
+        # and a higher value is newer.
+        compare_again(tx, environment_key, age)

@@ -1,5 +1,9 @@
 """Creates the runs for an updated Git ref, cancels the runs that it supersedes, and deletes the caches of a deleted
 ref.
+
+A `HeadMove` says that a branch, tag or pull request went from the commit `before` to the commit `after`. Its `runs` are
+already planned, one for each pipeline file that the update starts. If only a pull request's title, draft state or
+labels have changed, the commit stays the same, and `edited_from` is the pull request as it was before.
 """
 
 from __future__ import annotations
@@ -26,9 +30,9 @@ from pistage.core.repositories.settings import ForkRule
 from pistage.errors import PistageError
 from pistage.value import replace
 
-# The unfinished runs of a repository that have a pull request. The parameters are the project, the repository's id and
-# the default branch's ref, whose runs are excluded. A unary + keeps SQLite from using an index on that column, so that
-# it scans the few unfinished runs instead of all runs that the ref ever had.
+# A repository's unfinished runs that belong to a pull request: its own runs, and those of pushes to its branch. The
+# parameters are the project, the repository's id and the default branch's ref, whose runs are excluded. A unary + keeps
+# SQLite from using an index on a column, so that it scans the few unfinished runs instead of all runs of a ref.
 _OPEN_RUNS: Final = """
 SELECT id, git_ref, git_commit, pull_request, git_file FROM run
 WHERE project = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND +repository_id = ?
@@ -56,7 +60,8 @@ def make_runs_of(
     Superseded runs of the ref are cancelled, and a deleted ref loses its caches. A run that is not allowed is still
     created, but in the failed state. `causes` records who pushed the commit, or opened the pull requests it merges.
 
-    `move.before` is "" for a new ref or a reopened pull request. `move.after` is "" for a deleted ref or a closed one.
+    `move.before` is "" for a new ref or a reopened pull request. `move.after` is "" for a deleted ref or a closed pull
+    request.
     """
     is_new = not move.before
     is_gone = not move.after
@@ -87,18 +92,20 @@ def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMov
     Closing a pull request does not affect the runs of its branch, because any user who can read the repository can open
     and close a pull request.
 
-    `cancel_outdated` lets rollbacks, running deployments and their tests finish, and `cancel_now` does not.
+    `cancel_now` cancels a whole run. `cancel_outdated` spares rollbacks, running deployments, and the later tasks that
+    check those deployments, such as smoke tests.
     """
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
     about = (repository.project, repository.id, BRANCHES + repository.default_branch)
     for run_id, ref, commit, number, file in tx.db.execute(_OPEN_RUNS, about).fetchall():
         if ref != move.ref:
             continue
-        is_replaceable = ref.startswith(PULL_REQUESTS) or file in files  # a push's run needs a new run of its file
+        is_pull_request = ref.startswith(PULL_REQUESTS)
+        does_file_run_again = file in files
         if not move.after:
-            end = "closed" if move.ref.startswith(PULL_REQUESTS) else "deleted"
+            end = "closed" if is_pull_request else "deleted"
             cancellation.cancel_now(tx, run_id, _changed(move.ref, end))
-        elif commit != move.after and is_replaceable:
+        elif commit != move.after and (is_pull_request or does_file_run_again):
             cancellation.cancel_outdated(tx, run_id, ReasonCode.NEWER_COMMIT.of(pull_request=number, commit=move.after))
 
 
@@ -113,20 +120,24 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes:
     if origin.needs_approval and plan.git is not None:
         plan = awaiting_approval(plan, _question(plan.git))
     trigger = (DependentKind.REPOSITORY, repository.name)  # the kind and name of what starts the run
-    co_owners = known_by_of(tx, repository.project, *trigger)  # they created the API token that added the repository
+    # If the repository was added with an API token, the users who created that token own its runs too.
+    co_owners = known_by_of(tx, repository.project, *trigger)
     origin = replace(origin, known_by=co_owners)
     # A draft holds the run's database rows, which `make_runs` inserts.
     draft = owners.fail_unless_authorized(tx, repository.project, repository.owner, draft_of(tx, plan), trigger)
     try:
         make_runs(tx, origin, [(run.run_id, draft)])
     except PistageError as refusal:  # the run's concurrency group is full
+        # Record a failed run instead. It has no tasks and no concurrency group, so the group cannot reject it.
         draft = owners.refused(tx, draft, refusal.message)
         make_runs(tx, origin, [(run.run_id, draft)])
     initiators.note_causes(tx, run.run_id, causes)
     if repository.is_restored:  # its refs come from a backup, so this commit may have run already
+        # With `is_final`, not even its cleanup tasks run.
         cancellation.cancel(tx, c.CancelRun(run_id=run.run_id, owner="restore", reason=_RESTORED, is_final=True))
     elif origin.needs_approval and draft.has_due_tasks:
-        # Request approval immediately, so that one decision covers all runs of the commit.
+        # A "due" task waits for the leader to evaluate its runtime expressions, and only then requests approval. The
+        # approval task has none, so resolve it right here. One decision then covers all runs of the commit.
         first = c.Resolution(run_id=run.run_id, position=APPROVAL_POSITION)
         runtime_expressions.resolve(tx, c.ResolveTasks(resolutions=(first,)))
 
@@ -141,6 +152,7 @@ def _question(git: GitFacts) -> str:
 def _origin_of(repository: StoredRepository, run: c.FileRun) -> Origin:
     git = run.plan.git
     fork = git.pull_request if git is not None and git.is_of_fork else None
+    runs_forks_without_approval = repository.settings.forks is ForkRule.RUN
     # `stranger` describes where an untrusted run came from. It is None for a trusted run.
     if fork is not None:
         stranger = untrusted.of_pull_request(f"repository {repository.name}", fork.number)
@@ -153,7 +165,7 @@ def _origin_of(repository: StoredRepository, run: c.FileRun) -> Origin:
         repository_id=repository.id,
         trigger=Trigger(kind=Starter.REPOSITORY, name=repository.name),
         is_untrusted=stranger is not None,
-        needs_approval=fork is not None and repository.settings.forks is not ForkRule.RUN,
+        needs_approval=fork is not None and not runs_forks_without_approval,
         stranger=stranger,
     )
 

@@ -2,6 +2,12 @@
 
 A run's "starters" are the users who caused it, and who may therefore be barred from approving it. For example, the
 GitHub account `ada-l` pushes a commit, and is later linked to the user `ada`. She then becomes a starter of that run.
+
+An approval's `terms` is JSON that restricts who may decide it, and includes the starters. If it needs two approvers,
+`first_approver` is the one who has already approved. A task's `key.id` is the pair (run id, position).
+
+To "review" an approval (`approval_requests.review`) is to add the current starters to its terms, and to update who may
+approve. A granted approval stays valid if its approver turns out to be a starter, but then gives access to no secrets.
 """
 
 from __future__ import annotations
@@ -22,8 +28,11 @@ from pistage.core.machine.runs.initiators import starters_of
 from pistage.value import replace
 
 # Selects the approvals of the unfinished runs that an account has caused. The parameters are the account's id and its
-# lowercase login, and `json_tree` searches for them at any depth of `run.causes`. An equal id at another provider
-# matches too, which costs only a needless review. The unary `+` keeps SQLite from scanning all runs in id order.
+# lowercase login.
+# - `json_tree` lists the values (`atom`) at any depth of `run.causes`, each with its `key`.
+# - A value matches if it is not empty, and is either the `id` or the `login`. An equal id at another provider matches
+#   too, which costs only a needless review.
+# - The unary `+` keeps SQLite from scanning all runs in id order.
 _CAUSED_BY: Final = """
 SELECT run.id, position, task, approval.state FROM run JOIN approval ON approval.run_id = run.id
 WHERE run.state IN ('pending', 'queued', 'running') AND approval.state IN ('waiting', 'approved') AND EXISTS (
@@ -34,7 +43,7 @@ ORDER BY +run.id, position
 _HAS_SUBJECT: Final = "SELECT 1 FROM user WHERE subject = ?"
 _TERMS: Final = "SELECT terms FROM approval WHERE run_id = ? AND position = ?"
 _SET_TERMS: Final = "UPDATE approval SET terms = ? WHERE run_id = ? AND position = ?"
-# Discards a first approver's approval if that user has turned out to be a starter.
+# Discards a first approver's approval, and the input values given with it, if that user has turned out to be a starter.
 _DROP_FIRST: Final = """
 UPDATE approval SET first_approver = NULL, inputs = '{}' WHERE run_id = ? AND position = ?
 AND first_approver IN (SELECT value FROM json_each(terms, '$.starters'))
@@ -48,8 +57,8 @@ def around(tx: Transaction, command: c.Command) -> Iterator[None]:
     The user becomes a starter of the runs that the account has caused. Other users may cease to be starters: the author
     of a pull request counts as one while the account that merged it is unknown.
 
-    `approval_requests.review` adds the current starters to an approval's stored terms, but never removes any. So the
-    starters of each waiting approval are computed before and after the command, and the former ones are removed here.
+    A review never removes a starter. So the starters of each waiting approval are computed before and after the
+    command, and the users who no longer count are removed here.
     """
     account = _account_in(tx, command)
     rows = []
@@ -72,6 +81,7 @@ def _account_in(tx: Transaction, command: c.Command) -> tuple[str, str] | None:
     """Return the id and the lowercase login of the account that the command connects to a user, if any.
 
     A single sign-on `subject` is "ISSUER ID". `SyncSsoUser` makes a new connection only if no user has its subject yet.
+    That command and `AddUser` have no login, so the user's name, which is always lowercase, stands in for it.
     """
     match command:
         case c.LinkAccount():
@@ -90,13 +100,18 @@ def _terms_of(tx: Transaction, key: TaskKey) -> ApprovalTerms:
 
 
 def _starters_of(tx: Transaction, key: TaskKey) -> frozenset[str]:
+    """Compute the current starters. In the approval of a fork's commit (`is_of_fork`), its author counts too."""
     return starters_of(tx.db, key.run_id, at=tx.at, is_of_fork=_terms_of(tx, key).is_of_fork).names
 
 
 def _clear(tx: Transaction, key: TaskKey, names: frozenset[str]) -> None:
-    """Remove users from the starters of an approval, unless they had a debug shell in the run."""
+    """Remove users from the starters of an approval.
+
+    A user who had a debug shell in the run stays a starter, because they could have changed what the run does.
+    """
     mark = load_mark(tx.db, key.run_id)
-    cleared = names.difference(mark.by if mark else ())
+    shell_users = mark.by if mark else ()
+    cleared = names.difference(shell_users)
     terms = _terms_of(tx, key)
     kept = tuple(name for name in terms.starters if name not in cleared)
     tx.db.execute(_SET_TERMS, (codec.to_json(ApprovalTerms, replace(terms, starters=kept)), *key.id))

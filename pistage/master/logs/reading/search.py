@@ -5,12 +5,13 @@ A stream is one step's stdout or stderr, and a `place` is a byte offset in its f
 
 The data is divided into these units, from the smallest to the largest:
 
-1. A piece (`OutputPiece`) is the data of the record `number` of the log index. It has `kept` bytes, and `lines`
-   newlines precede it. `skip` is 0 unless the search began that many bytes into the record. A piece with `missing` is a
-   gap: it marks output that was not stored.
+1. A piece (`OutputPiece`) is the data of the record `number` of the log index. It has `kept` bytes. `skip` is 0 unless
+   the search began that many bytes into the record. A piece with `missing` is a gap: it marks output that was not
+   stored. Lines are numbered across all searched streams: `piece.lines` counts the newlines before the piece in all of
+   them, whereas `piece.record.lines` counts the newlines within its record.
 2. A chunk is up to 2 MiB of consecutive pieces of one stream. One thread searches it, without holding the GIL.
 3. A task is up to 8 MiB of chunks that are searched in parallel. It is unrelated to a pipeline's tasks.
-4. A batch is the pieces that the caller supplies at once.
+4. A batch is the pieces that the caller supplies at once. They all belong to one run.
 
 Only the lines that span two chunks are reassembled on the event loop. Two limits apply to long lines:
 
@@ -136,18 +137,18 @@ class _Chunk(Frozen, kw_only=False):
         `offsets` lists the offsets of the newlines in `data`, in ascending order.
         """
         starts = array("Q", (piece.place - self.place for piece in self.pieces))
-        current_piece = 0
+        current_index = 0
         counted_to = 0
         count = 0  # the newlines from the start of the current piece to the offset `counted_to`
         for offset in offsets:
-            number = bisect_right(starts, offset) - 1  # the piece that contains this offset
-            if number != current_piece:
-                current_piece = number
-                counted_to = starts[number]
+            index = bisect_right(starts, offset) - 1  # of the piece that contains this offset
+            if index != current_index:
+                current_index = index
+                counted_to = starts[index]
                 count = 0
             count += data.count(b"\n", counted_to, offset)
             counted_to = offset
-            yield _Newline(self.pieces[current_piece], count, self.place + offset)
+            yield _Newline(self.pieces[current_index], count, self.place + offset)
 
 
 class _Newline(Frozen, kw_only=False):
@@ -194,7 +195,7 @@ class _OpenLine(Mutable, kw_only=False):
     """
 
     place: int
-    record: FrameRecord
+    record: FrameRecord  # the latest record that has added to the line
     length: int = 0
     held: list[bytes] | None = field(default_factory=list)
     held_bytes: int = 0
@@ -219,7 +220,9 @@ class LineSearch:
     To use it, pass the batches of pieces from a `RecordWalk` to the method `found`, which yields the complete lines
     that match. Afterwards, check any lines that still lack a newline with `matches`.
 
-    `before` is an optional line number. If it is given, the search reads no piece that starts at or after that line,
+    `start.record` is the number of the first record to read, and `start.line` is the number of the first line.
+
+    `before` is an optional line limit. If it is given, the search reads no piece that starts at or after that line,
     and `found` yields the gaps as well as the matching lines.
     """
 
@@ -276,8 +279,8 @@ class LineSearch:
             self.is_at_limit = len(batch) < len(arrived)
             if not batch:
                 return
-            async with aclosing(self._found_in(batch)) as found:
-                async for lines in found:
+            async with aclosing(self._found_in(batch)) as matches_by_task:
+                async for lines in matches_by_task:
                     yield [line for _, line in sorted(lines, key=lambda ordered: ordered[0])]
             self.number = self._line_number_after(batch[-1])
             if self.is_at_limit:
@@ -300,14 +303,14 @@ class LineSearch:
         """
         await self._find_line_starts(batch)
         ahead: deque[_SearchTask] = deque()
-        start = 0
+        next_piece = 0  # the index of the first piece that is in no task yet
         try:
-            while start < len(batch) or ahead:
+            while next_piece < len(batch) or ahead:
                 async with self._searchers.slot():
-                    while start < len(batch) and len(ahead) < _TASKS_AHEAD:
-                        end = _end_of(batch, start, self._task_bytes)
-                        ahead.append(self._start_task(batch[start:end]))
-                        start = end
+                    while next_piece < len(batch) and len(ahead) < _TASKS_AHEAD:
+                        end = _end_of(batch, next_piece, self._task_bytes)
+                        ahead.append(self._start_task(batch[next_piece:end]))
+                        next_piece = end
                     oldest = ahead[0]  # it stays in `ahead` until it is done, so that `finally` can cancel it
                     has_all_matches = await oldest.is_whole()
                 if has_all_matches:
@@ -315,8 +318,8 @@ class LineSearch:
                     self._grow_tasks()
                 else:
                     self._shrink_tasks()
-                    async with aclosing(self._search_halves(oldest.pieces)) as found:
-                        async for lines in found:
+                    async with aclosing(self._search_halves(oldest.pieces)) as matches_by_task:
+                        async for lines in matches_by_task:
                             yield lines
                 ahead.popleft()
         finally:
@@ -351,8 +354,8 @@ class LineSearch:
             if await task.is_whole():
                 yield await self._collect(task)
                 continue
-            async with aclosing(self._search_halves(half)) as found:
-                async for lines in found:
+            async with aclosing(self._search_halves(half)) as matches_by_task:
+                async for lines in matches_by_task:
                     yield lines
 
     def _start_task(self, pieces: PieceBatch) -> _SearchTask:
@@ -397,7 +400,10 @@ class LineSearch:
             if line_start is None:
                 self._open_lines[key] = _OpenLine(piece.place, piece.record)
             else:
-                self._open_lines[key] = _OpenLine(line_start.place, line_start.last, line_start.length, held=None)
+                # The line's beginning was not read, so it is not buffered.
+                self._open_lines[key] = _OpenLine(
+                    place=line_start.place, record=line_start.last, length=line_start.length, held=None
+                )
 
     async def _join_lines(self, chunk: _Chunk, found: _ChunkMatches) -> list[_OrderedLine]:
         """Return a chunk's matches, including the line that began in an earlier chunk and ends in this one.
@@ -463,8 +469,8 @@ class LineSearch:
         """Search the rest of a completed line that is too long to search in one go, and return whether it matches."""
         await self._search_ahead(source, open_line)
         if not open_line.is_match:
-            task = partial(self._matches_part, source, open_line, open_line.length, is_last=True)
-            open_line.is_match = await self._searchers.start(task)
+            search_last_part = partial(self._matches_part, source, open_line, open_line.length, is_last=True)
+            open_line.is_match = await self._searchers.start(search_last_part)
         return open_line.is_match
 
     async def _search_ahead(self, source: int, open_line: _OpenLine) -> None:
@@ -474,8 +480,8 @@ class LineSearch:
         """
         while open_line.length - open_line.searched > _WHOLE_BYTES_MAX and not open_line.is_match:
             end = open_line.searched + _WHOLE_BYTES_MAX
-            task = partial(self._matches_part, source, open_line, end, is_last=False)
-            open_line.is_match = await self._searchers.start(task)
+            search_part = partial(self._matches_part, source, open_line, end, is_last=False)
+            open_line.is_match = await self._searchers.start(search_part)
             open_line.searched = end
 
     def _matches_whole(self, source: int, open_line: _OpenLine) -> bool:
@@ -499,7 +505,7 @@ class _SearchTask:
 
     The pieces are grouped into chunks, and one thread searches each. `steps` lists the chunks and the gaps, in their
     original order within each log stream. After `start`, an item is either (chunk, future of its search) or
-    (gap, None). Before `start`, the chunks have no futures either.
+    (gap, None). Before `start`, the chunks have no futures either. These items are unrelated to a pipeline's steps.
     """
 
     def __init__(self, pieces: PieceBatch, directory: Path) -> None:
@@ -532,7 +538,8 @@ class _SearchTask:
 
     async def is_whole(self) -> bool:
         """Wait for all chunks, and return whether all matches were found: no search stopped at its limit on matches."""
-        return all([(await found).more is None for _, found in self.steps if found is not None])
+        results = [await future for _, future in self.steps if future is not None]
+        return all(result.more is None for result in results)
 
     async def more(self) -> tuple[_Chunk, int]:
         """Return the chunk and the offset in it at which to resume the search.
@@ -547,9 +554,9 @@ class _SearchTask:
 
     def cancel(self) -> None:
         """Cancel the searches that have not started."""
-        for _, found in self.steps:
-            if found is not None:
-                found.cancel()
+        for _, future in self.steps:
+            if future is not None:
+                future.cancel()
 
 
 def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:

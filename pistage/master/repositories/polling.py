@@ -8,13 +8,24 @@ Terms:
 - An "event" groups the moves of one `git_ref`. For example, a push to a branch with an open pull request is one event
   with two moves. The branch comes first.
 - An "edit" changes a pull request's title, draft state or labels, but not its commit.
+- A `CommitReader` (`reader`) reads the polled commits from this master's Git clone, the "mirror". Its `seen` has the
+  polled heads by ref. It is unrelated to `replica.reader`, which reads the cluster's database.
 - A "pusher" is the user who pushed a commit. A `CommitReader` calls these users `senders`.
+- `cause` says what prompted the poll, and is stored in the repository's list of events.
+- `Requester.current()` is this poll in its role as the sender of requests to the Git provider.
 - `at_forge` is the API client for the repository at its Git provider, or None if it has no provider.
 - A repository's `fence` changes with its settings, so that commands from a poll with older settings are rejected.
 - A repository's `has_heads` is false until the first poll has recorded its refs.
 - A repository's `is_restored` means that its recorded refs come from a backup, so newer commits may have run already.
 - A repository's `standing` says whether its address still leads to the repository that was originally added.
 
+Secrets and other rights can be restricted to a branch. They are granted only if the provider confirms three things:
+
+- The repository's id is unchanged. If refs move without that answer, the `standing` becomes `UNCONFIRMED`.
+- A recorded push explains the branch's move. Otherwise the move is "unconfirmed".
+- A branch that was protected still is. After each move, the branch's tasks wait for that answer.
+
+`POSITIVE_ANSWERS_SINCE` is the command version from which rights need the provider's confirmation.
 The `_knows_*` properties and other tests of `command_version` turn a feature off until all masters support it.
 """
 
@@ -210,7 +221,7 @@ class RepositoryPoller:
         return has_moved, provider_error
 
     async def await_share(self, repository: StoredRepository, turn: AsyncExitStack) -> None:
-        """Wait until the provider's rate limit allows a periodic poll. Close `turn` after the poll."""
+        """Wait until the provider's rate limit allows a periodic poll. The caller must close `turn` after the poll."""
         if repository.standing is RepositoryStanding.UNCONFIRMED:  # tasks may wait for this poll
             return
         if (at_forge := await self._parts.remotes.at_forge(repository)) is not None:
@@ -282,6 +293,7 @@ class RepositoryPoller:
         """Refresh branch protection when no ref has moved. Return whether tasks wait for a missing answer."""
         if polled.at_forge is None or not self._knows_protection:
             return False
+        # `seen=None` says that no ref has moved.
         return await check_protection(self._parts.replica, repository, polled.at_forge, seen=None)
 
     async def _fetch_protection(self, repository: StoredRepository, polled: _Sight) -> BranchProtection:
@@ -302,7 +314,8 @@ class RepositoryPoller:
         If the Git provider's API is unavailable, the users may remain unknown. Runs are still created then. Only their
         access to secrets has to wait until the API responds.
 
-        `is_confirmed` is true if the provider's API has just confirmed the repository's id.
+        `is_confirmed` is true if the provider's API has just confirmed the repository's id. Missing pushes are then
+        fetched and recorded. Otherwise the repository becomes `UNCONFIRMED`, unless webhooks explain all changes.
         """
         assert polled.at_forge is not None
         async with self._parts.replica.reader.snapshot() as snapshot:
@@ -317,7 +330,8 @@ class RepositoryPoller:
                 for ref, head in moved.items()
             ]
             unconfirmed_at = await suspension_queries.last_unconfirmed_at(snapshot, repository.id)
-            self.is_behind = unconfirmed_at > 0  # it is 0 if no branch is unconfirmed
+            has_unconfirmed_move = unconfirmed_at > 0
+            self.is_behind = has_unconfirmed_move  # the push that explains it may still appear in the history
         has_unknown_pusher = None in recorded_pushers
         may_lack_pushes = has_unknown_pusher or self.is_behind or not repository.has_heads
         moved_branches = {ref for ref in moved if ref in known and ref.startswith(BRANCHES)}
@@ -337,6 +351,7 @@ class RepositoryPoller:
                 ref: await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit)
                 for ref, head in moved.items()
             }
+            # Only `_is_explained_by_webhooks` needs the earlier pull requests, and a confirmed id skips that test.
             were_open = () if is_confirmed else await repository_queries.pull_requests(snapshot, repository.id)
         is_genuine = is_confirmed or self._is_explained_by_webhooks(reader, moved, senders, were_open)
         if not is_genuine and repository.forge_id:
@@ -467,7 +482,7 @@ class RepositoryPoller:
                 unread.append((event, problem))
         if repository.is_restored:
             await self._catch_up(repository, unread, cause)
-        if events:
+        if events:  # free disk space: delete all other refs from the mirror
             await reader.mirror.tidy([head.git_ref for head in reader.seen.values()])
         if unread:
             _, first_problem = unread[0]
@@ -479,7 +494,8 @@ class RepositoryPoller:
     ) -> CommitReader:
         """Return `reader` with the user who pushed each event's commit, as recorded in the database.
 
-        The push can be much older than the event, as when a pull request is opened for an existing branch.
+        `_with_pushers` covers only the refs that have moved in this poll. But the push can be much older than the
+        event, as when a pull request is opened for an existing branch.
 
         If the repository distrusts certain authors, an event with an unknown pusher gets an entry in
         `_pusher_deadlines`. Polls skip that event until the pusher is known or the deadline has passed.
@@ -530,6 +546,8 @@ class RepositoryPoller:
         meantime are then recognized as new, and get runs.
         """
         heads = tuple(move_to(ref, head) for ref, head in reader.seen.items())
+        # The default branch stays empty until `_record_default_branch` has loaded its schedules. If that fails, the
+        # next poll sees a different default branch, and tries again.
         begin = BeginHeads(repository_id=repository.id, fence=repository.fence, default_branch="", heads=heads)
         # A default branch is already known after a restore by version 0.3.0. Update the schedules first in that case,
         # because no later poll would notice that they are out of date.
@@ -587,12 +605,13 @@ class RepositoryPoller:
             return [replace(first, reason="it was deleted")]
         if event.is_of_fork and ignores_forks:
             return [replace(first, reason=_IGNORED)]
+        # Read the commit once for each ref that the event updates. An edit needs no fetch unless its commit is missing.
         commits = await replace(reader, is_rereading=event.is_edit).read(event)
         if not commits:
             return [replace(first, reason="it names no commit")]
         if commits[0].git.is_of_fork and ignores_forks:  # code from a fork in the merge queue
             return [replace(first, reason=_IGNORED)]
-        if first.ref == BRANCHES + reader.default_branch:
+        if first.ref == BRANCHES + reader.default_branch:  # reload the schedules that it defines
             await follow_default_branch(self._parts.replica, self._parts.planner, repository, commits[0])
         moves = await self._with_runs(repository, reader, event, commits)
         return self._within_rate_limit(repository, event, moves, is_untrusted=commits[0].git.is_untrusted)
@@ -645,6 +664,13 @@ class RepositoryPoller:
     async def _with_runs(
         self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent, commits: list[Commit]
     ) -> list[HeadMove]:
+        """Plan the pipeline files of `commits`, and return the event's moves with these runs.
+
+        `PathFilter` skips the tasks whose `paths` have not changed, and `ChangeFinder` lists the changed files.
+
+        A push is "outdated" if it ran for another title of its pull request. An edit never repeats a push, so
+        `with_outdated_pushes` adds a failed run that asks for a new commit.
+        """
         replica = self._parts.replica
         planner = self._parts.planner
         if replica.command_version < versions.RESULTS_SINCE:  # during an upgrade: no merge queues or skipped tasks
@@ -695,5 +721,5 @@ class _Sight(Frozen, kw_only=False):
     at_forge: ForgeRepository | None
     listing: bytes
     pull_requests: tuple[ObservedHead, ...] = ()
-    authors: tuple[Push, ...] = ()  # authors of the pull requests, without commits
+    authors: tuple[Push, ...] = ()  # who opened each pull request, in the form of a push whose commit is added later
     problem: PistageError | None = None

@@ -1,9 +1,18 @@
 """Starts commands in a Docker container, and finds their results if the container stops or runs out of memory.
 
-Each command runs under a "wrapper", the supervisor's subcommand `obey` or `run`. The agent reads the wrapper's output
-through the container's "channel" (see `subcommands`). If the channel breaks or the container stops, it reads the rest
-from the "spool" files in which the wrapper saves output. A container is "starved" if its memory is so full that no
-further process can start in it.
+The "supervisor" is a small program that Pistage puts into each container. The agent starts its subcommands through one
+connection per container, the "channel". A "link" is the part of the channel that leads to one subcommand.
+
+Each command runs under a "wrapper": the subcommand `obey`, which reads the command from its stdin and then acts like
+the subcommand `run`. The wrapper sends the output over its link, and also saves it in "spool" files, from which the
+agent reads the rest if the channel breaks or the container stops. Each spool ends with the exit status and a secret
+`nonce`, which tells that ending from the command's own output.
+
+`launch` starts a command, and `finish` waits for its result by calling `command.read`. That method reads the output
+from `follow`, and calls `diagnose` if the output ends without an exit status.
+
+A container is "starved" if its memory is so full that no further process can start in it. `has_seen_kill` tells whether
+the OOM killer has ever killed a process in a container.
 """
 
 from __future__ import annotations
@@ -46,7 +55,7 @@ _KILLED = frozenset({137, 143})  # exit codes for SIGKILL and SIGTERM
 
 
 class DockerContainer(SupervisedContainer):
-    """A container whose main process is the supervisor, as `user` sees it."""
+    """A container whose main process is the supervisor. Commands run as `user`, or as root if that is empty."""
 
     broken = ChannelError  # the error by which the base class recognizes a broken connection
 
@@ -56,38 +65,38 @@ class DockerContainer(SupervisedContainer):
         self._user = user
         self._failures: list[float] = []  # when channels failed, since the last one that worked
 
-    def _as_default_user(self) -> DockerContainer:
-        """Return the same container, but with connections that do not run as this object's `user`."""
+    def _as_root(self) -> DockerContainer:
+        """Return an object for the same container, whose subcommands run as root."""
         return DockerContainer(self._engine, self.id)
 
     async def connect(self) -> SupervisorLink:
         return ChannelLink(await start_subcommand(self._engine, self.id, "respond", user=self._user))
 
     async def launch(self, key: str, about: Sequence[object], before: bytes, gate: LaunchGate) -> SupervisorLink:
-        """Start the command with the id `key` and the arguments `about`, and return the channel to its wrapper.
+        """Start the command with the id `key` and the arguments `about`, and return the link to its wrapper.
 
         `before` holds encoded requests that the supervisor must execute first.
         """
         if before:
-            await self._as_default_user().carry_out(before)
+            await self._as_root().carry_out(before)
         request = order(SupervisorOrder.EXEC, *about)
         link = ChannelLink(await start_subcommand(self._engine, self.id, "obey", key, user=self._user))
         gate.begin()  # the command may be running from now on, so a cancellation has to stop it
         return await link.kept_after(link.write_in(request))  # returns `link`, or closes it if the write fails
 
     async def follow(self, key: str, link: SupervisorLink | None, reader: TrailerReader) -> CommandFrames:
-        """Yield a command's output, from the wrapper's channel `link` if there is one, or else from the spool files.
+        """Yield a command's output from the `link` to its wrapper. Without a link, the base class reads the spools.
 
-        The channel is preferred because it applies backpressure and needs no disk. Yield a single `UNKNOWN` frame if
-        there is no channel and the command has not started.
+        The link is preferred because it applies backpressure and needs no disk. Yield a single `UNKNOWN` frame if
+        there is no link and the command has not started.
         """
         if link is not None:
             with link, contextlib.suppress(ChannelError):
                 while True:
                     stream, data = await link.receive()
                     yield SupervisorFrame(SupervisorAnswer(str(stream)), data)
-        elif await self._has_detached(key):
-            link = await self._as_default_user().connect()
+        elif await self._detach_if_started(key):
+            link = await self._as_root().connect()
             await link.kept_after(link.carry_out())  # without orders, this only checks that the supervisor answers
             self._failures = []
             async with contextlib.aclosing(super().follow(key, link, reader)) as frames:
@@ -96,14 +105,14 @@ class DockerContainer(SupervisedContainer):
         else:
             yield SupervisorFrame(SupervisorAnswer.UNKNOWN, b"")
 
-    async def _has_detached(self, key: str) -> bool:
-        """Detach a command from its old channel, so that the command does not block now that nobody reads from it.
+    async def _detach_if_started(self, key: str) -> bool:
+        """Detach a command from its old link, so that the command does not block now that nobody reads from it.
 
         Return False if the command has not started.
         """
         try:
             code = await run_subcommand(self._engine, self.id, "drain", key, user=self._user)
-        except ExecutionError:  # a step may have removed its user
+        except ExecutionError:  # a step may have deleted the account `_user`; root can still read the spools
             return True
         if code not in {0, _NOTHING_RUNS}:
             raise ChannelError(f"its container's supervisor exited with {code}")
@@ -141,7 +150,8 @@ class DockerContainer(SupervisedContainer):
     async def _read(self, command: SupervisedCommand, sink: Sink) -> Exit:
         """Read the command's output and exit status. If that fails, fall back to downloading its spool files.
 
-        The error is raised instead if the container may still be running and has not been given up.
+        The error is raised instead if the container may still be running and has not been given up. A `ChannelError`
+        is a kind of `EngineGoneError`, so `finish` then tries again, and the failures add up in `_failures`.
         """
         try:
             return await command.read(sink)
@@ -154,8 +164,11 @@ class DockerContainer(SupervisedContainer):
                     return await self._read_starved(command, sink)
                 await self._engine.kill(self.id, "SIGKILL")
                 await self._engine.wait(self.id)
-            elif isinstance(error, EngineGoneError) or not await self._has_stopped():
-                raise
+                return await self._read_stopped(command, sink)
+            if isinstance(error, EngineGoneError):
+                raise  # only the connection has failed
+            if not await self._has_stopped():
+                raise  # the engine refused a request, and not because the container has stopped
         return await self._read_stopped(command, sink)
 
     def _count_failure(self, error: Exception) -> None:
@@ -193,11 +206,11 @@ class DockerContainer(SupervisedContainer):
     async def _read_starved(self, command: SupervisedCommand, sink: Sink) -> Exit:
         """Download the saved output of a command whose container is too full for an exec, and return the exit status.
 
-        A step may be able to redirect the download to a file that it may not read. In that case, only the exit status
-        is used, and the unread output becomes a gap in the log.
+        The engine downloads as root. A step that is not root could replace its spool with a symbolic link, and so get
+        a forbidden file into its log. Where that is possible, the download goes to an `OutputTail` that is thrown away.
+        Only the exit status is then used, and the unread output becomes a gap in the log.
         """
-        # An `OutputTail` receives the download in place of the log. The result has a scanner for stdout and one for
-        # stderr, which holds the exit status if that stream ended with one.
+        # `scanners` has an entry for stdout and one for stderr. Each holds the exit status, if its spool has one.
         target = OutputTail() if can_redirect_downloads(await self._engine.inspect(self.id)) else sink
         scanners = await spool.read_stopped(self._engine, self.id, command.key, command.nonce, target)
         for stream in scanners:

@@ -5,6 +5,14 @@ and its id is the container's name. The agent starts commands through the superv
 
 The attempt's notes in the agent's journal (`notebook`) let a restarted agent continue with the same pod. The notes are
 "inherited" if an earlier agent process began them. `site` is the Kubernetes namespace in which the agent creates pods.
+
+- To "pin" an image is to resolve its tag to a digest, which the whole attempt then uses.
+- The pod has a lease of its own, which the agent renews to keep it alive. It normally ends no later than the agent's
+  lease from the masters.
+- A container `switches` if it can run each step as that step's user. Otherwise it has one fixed user.
+- The "private engine" is a container engine for this attempt alone. The "gateway" connects it to the agent.
+- Images that a run builds but does not push reach the nodes through the "scratch registry".
+- A command's `script` is shell code, and its `program` is a script in another language.
 """
 
 from __future__ import annotations
@@ -105,8 +113,8 @@ class KubernetesExecutor:
         )
         if specs.pull_policy_in(template) == "Never":  # nodes know preloaded images only by tag
             self._tags.policies = dict.fromkeys(self._tags.policies, PullPolicy.NEVER)
-        self.pulls = self._tags.pulls
-        self.provisions = Provisions()
+        self.pulls = self._tags.pulls  # reports and times the pulling of images and the start of containers
+        self.provisions = Provisions()  # the CA bundle and the variables for package installers; set by the caller
         self._bundle_lock = asyncio.Lock()
         noted = notebook.read(_POD)
         settings = site.settings
@@ -157,6 +165,7 @@ class KubernetesExecutor:
         if not self._notes.is_inherited:
             self._notes.write(_CHANNEL, True)
         specs.refuse_unless_possible(self._assign, self._namespace.settings)
+        # A task must not name an image in the scratch registry directly, since it could be another project's.
         refuse_scratch_names(self._namespace.settings, self._assign.task)
         with self.pulls.time_pull_or_start(Phase.PULL):
             await run_concurrently(*(self._tags.pin(name, auth) for name, auth in self._tags.used_images().items()))
@@ -192,7 +201,7 @@ class KubernetesExecutor:
         """Do nothing, because tags are resolved before the pod is created."""
 
     async def prepare(self) -> None:
-        await self.wait_for_place(None)
+        await self.wait_for_place(tell=None)
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
         await self._write_bundle(self._service_containers()[index].name)
@@ -241,7 +250,10 @@ class KubernetesExecutor:
         command, before = await self._prepared(container, context, command)
         # A script or an explicit entrypoint needs no defaults from the image, which saves a request to its registry.
         needs_image_defaults = command.script is None and command.entrypoint is None
-        image = await self._image(container) if needs_image_defaults else ImageConfiguration(digest="")
+        if needs_image_defaults:
+            image = await self._image(container)
+        else:
+            image = ImageConfiguration(digest="")  # an empty stand-in, without an entrypoint or a command
         await running.start(
             container_argv(command, image.entrypoint, image.command),
             {**command.env, **script_variables(command)},
@@ -387,6 +399,7 @@ class KubernetesExecutor:
             await self._running.kill()
 
     async def close(self) -> None:
+        """Delete the pod if the journal says that it was created, and stop watching it."""
         if self._notes.read(CREATED) and not self._is_closed:
             await self._notes.flush()
             with translated_errors():
@@ -395,10 +408,14 @@ class KubernetesExecutor:
         self._namespace.watch.forget(self._name)
 
     async def _remove(self) -> None:
+        """Delete the pod and its image pull Secrets, and wait until the pod has stopped.
+
+        A pod is unreachable if it has not responded for its whole lease. That can also happen during the wait.
+        """
         api = self._namespace.api
         pod = self._running
         if pod is not None:
-            pod.note_deletion()
+            pod.note_deletion()  # stops renewing its lease
         if pod is None or not pod.is_unreachable:
             await api.delete("pods", self._name, grace_s=1)
         await self._placement.forget_logins()

@@ -6,6 +6,9 @@ Some short names recur:
 - `own` holds the settings of a task or step, and `far` holds the settings that it inherits.
 - `late` lists what a task's runtime expressions may read. A runtime expression is a template that is evaluated during
   the run, such as `{{ .needs.build.outputs.version }}`. `late` is None if there is nothing to read.
+  As an attribute, as in `Task.late` and `builder.late`, it holds the runtime expressions themselves.
+- A "context" is the container of a step. The "budget" is how many steps and bytes the plan may still grow by.
+- `retry` is a task's retry policy. For a step, `tries` gives the number of retries, and `retried` the kinds of failure.
 - A "group", as in `names_of_group` and `of_group`, is a task.
 - `may_share` is true if a plan may store the parameters that a task's steps have in common once, on the task. It is
   false while some master runs Pistage's first release.
@@ -93,10 +96,10 @@ def plan_pipeline(
     *,
     gets_files: bool = False,
 ) -> PlanParts | None:
-    """Plan a pipeline JSON file. It has no templates: steps get inputs and parameters only as variables.
+    """Plan a pipeline JSON file. Its only templates are runtime expressions: steps get parameters as variables.
 
     If another pipeline calls the file, `of_caller` is that pipeline's budget, and the parameters are already validated.
-    `gets_files` tells that the call has `files`.
+    `gets_files` tells that the calling task passes artifacts to this pipeline, with its key `files`.
     """
     root = with_canonical_keys(report, root, PIPELINE_SPELLINGS)
     pipeline_name = _name(root, report)
@@ -104,13 +107,13 @@ def plan_pipeline(
     inputs = inputs_field(report, root.get("inputs"))
     if not of_caller:
         given = validate_run_inputs(inputs, given, report, renderer)
-    check_names(given, report, None)
+    check_names(given, report, node=None)  # checks the names of the parameters, which have no position in the file
     far = read_settings(root, report, SETTINGS_AT[KeyPlacement.JSON_PIPELINE])
     nodes = _task_nodes(root, report)
     if not nodes:
         return None
-    asked = {name: _dependencies(node, report) for name, node in nodes.items()}
-    needs = checked_needs(asked, report, "task")
+    dependencies_as_written = {name: _dependencies(node, report) for name, node in nodes.items()}
+    needs = checked_needs(dependencies_as_written, report, "task")
     budget = of_caller or PlanBudget(may_share=renderer.may_share)
     planner = _Pipeline(report, given, renderer, budget, gets_files)
     outputs = {name: outputs_field(report, node.get("outputs")) for name, node in nodes.items()}
@@ -137,7 +140,8 @@ def plan_pipeline(
         volumes=declared_volumes(report, root.get("volumes")),
         schedules={} if schedule is None else {pipeline_name or "": schedule},
         start_node=_start_node(root, report),
-        caption=caption_field(report, None, given, renderer),
+        # The caption identifies the run in lists. Without a title, it consists of the run's parameters.
+        caption=caption_field(report, title=None, scope=given, renderer=renderer),
         concurrency=concurrency_field(report, root.get("concurrency"), pipeline_name or ""),
     )
 
@@ -220,6 +224,7 @@ class _Pipeline(Frozen, kw_only=False):
         builder.add_constraints(own.constraints)
         builder.add_approval(self._approval(node, late), report, node)
         builder.add_environment(deploys_field(report, node.get("deploys")), report, node)
+        # `retires` names an environment that the task shuts down.
         builder.add_environment(deploys_field(report, node.get("retires"), "retires"), report, node, is_retirement=True)
         steps_node = node.get("steps")
         items = list_field(report, steps_node, "steps", "a list of steps")
@@ -228,7 +233,7 @@ class _Pipeline(Frozen, kw_only=False):
         made = [self._step(item, own, builder, late) for item in items]
         body = SequenceBlock(name=name, children=tuple(step for step in made if step is not None))
         contexts = tuple(builder.contexts)
-        check_growth(report, own.retry, name, contexts)
+        check_growth(report, own.retry, name, contexts)  # warns if `retry.memory` can raise no memory limit
         parameters = builder.shared_parameters()  # must precede reading `builder.late`, which this may extend
         task = Task(
             name=name,
@@ -244,7 +249,7 @@ class _Pipeline(Frozen, kw_only=False):
             resources=reservation_of(body, contexts, builder.services.values()),
             names_env=names_env(body.steps()),
             names_mask_or_summary=names_mask_or_summary(body.steps()),
-            **builder.task_fields(own, body),
+            **builder.task_fields(own, body),  # the task's other settings, such as `retry` and `timeout_s`
         )
         check_containers(task, report, node)
         return task
@@ -257,9 +262,9 @@ class _Pipeline(Frozen, kw_only=False):
         """
         node = self._with_late_texts(node, ("artifacts", "reports"), late)
         reader = replace(self._files_reader(), steps=tuple(task.steps()))
-        kept = reader.of_group(node.get("artifacts"), node.get("files"), node.get("reports"), needed)
-        late_values = (*task.late, *kept.late)
-        task = replace(task, artifacts=kept.artifacts, files=kept.files, reports=kept.reports, late=late_values)
+        parsed = reader.of_group(node.get("artifacts"), node.get("files"), node.get("reports"), needed)
+        late_values = (*task.late, *parsed.late)
+        task = replace(task, artifacts=parsed.artifacts, files=parsed.files, reports=parsed.reports, late=late_values)
         names = parameter_names(node.get("reuse"), self.given, self.report)
         return with_reuse(task, node.get("reuse"), self.report, parameters=names)
 
@@ -288,7 +293,7 @@ class _Pipeline(Frozen, kw_only=False):
         without_matrix = replace(late, matrix=frozenset()) if late else None  # a matrix cannot read its own values
         scope = replace(self.given, late=without_matrix)
         matrix, lists = MatrixReader(self.report, self.renderer, scope).read(node.get("matrix"))
-        at_once = count_field(self.report, node.get("maxParallel"), "maxParallel", limits.LEGS_MAX, 1)
+        at_once = count_field(self.report, node.get("maxParallel"), "maxParallel", most=limits.LEGS_MAX, least=1)
         fail_fast = boolean_field(self.report, node.get("failFast"), "failFast")
         if node.get("matrix") is None and (at_once or fail_fast):
             self.report.error(node, "no-effect", "'maxParallel' and 'failFast' require a 'matrix'", "add one")
@@ -354,8 +359,8 @@ class _Pipeline(Frozen, kw_only=False):
             **settings.fields_of(Step),
         )
         made = builder.sharing(made, made.parameters, report, node)  # moves common parameters to the task
-        made = self.renderer.hide_secrets(made, step_parameters)
-        made = builder.add_late_values(made, conditions=())
+        made = self.renderer.hide_secrets(made, step_parameters)  # replaces secret values with references
+        made = builder.add_late_values(made, conditions=())  # records the step's runtime expressions on the task
         self.budget.spend_step(made, report, node)
         return made
 

@@ -1,12 +1,19 @@
 """Plans a matrix task once for each combination of its literal values; see `core.plans.variants`.
 
-Usually all jobs of a matrix share one plan, and `{{ .matrix.NAME }}` is filled in during the run. Some keys need their
-values at planning time, however. The task then gets one "variant", a separately planned copy, for each combination of
-the values that those keys read. A variant's "key" is its combination as JSON, such as `[{"os": "linux"}]`.
+Usually all jobs of a matrix share one plan, and `{{ .matrix.NAME }}` is filled in during the run. But some parts of a
+task, such as `run`, are rendered during planning. If they read `.matrix`, the task gets one "variant", a separately
+planned copy, for each combination. A variant's "key" is its combination as JSON, such as `[{"os": "linux"}]`.
 
-The renderer learns from its `LiteralMatrix` which pass is running. While a task is planned as a whole, `may_defer` lets
-it leave a template to the variants. It then sets `is_needed`. `names` has the matrix variables whose values are all
-literals. While a variant is planned, `parameter` holds that variant's values.
+There are two passes. `renderer.matrix`, a `LiteralMatrix`, tells the template renderer which one is running:
+
+1. The task is planned as a whole, with `LiteralMatrix(may_defer=True)`. Where a template needs a matrix value, the
+   renderer writes a placeholder and sets `is_needed` on that object. The object's `names` are the matrix variables
+   whose values are all literals.
+2. If `is_needed` is set, each variant is planned with `LiteralMatrix(parameter=...)`, which holds its values.
+
+`group` is the task as written in the file. `use` has the parameters and settings with which that file is planned.
+`expander` turns tasks into steps, and records each use of an action in `action_uses`. A task's `contexts` are the
+containers of its steps. "Late" values are computed during the run, and "legs" are matrix jobs.
 """
 
 from __future__ import annotations
@@ -56,20 +63,23 @@ def plan_with_variants(expander: Expander, use: CallSite, group: TaskSource, pla
         values = loads(key)[0]  # a key is a list with one row
         variant = _variant(expander, use, group, plan, values)
         _label_action_uses(expander, first_use, variant_index=len(variants))
-        matrix = Matrix(lists=(), include=key, split_jobs=task.matrix.split_jobs if task.matrix else 0)
+        split_jobs = task.matrix.split_jobs if task.matrix else 0  # how many jobs `split` makes of each combination
+        matrix = Matrix(lists=(), include=key, split_jobs=split_jobs)
         variants.append(replace(variant, matrix=matrix))
         if variant.when is not task.when:
             message = f"all matrix jobs share 'when: {variant.when}', so it cannot come from '.matrix'"
             report.error(group.when or group.node, "late-value", message, "write the keyword itself")
         if task.skip_reason or report.lint_report.errors_count > errors:
-            break
-    renderer.matrix = LiteralMatrix()
-    if variants and variants[0].wait and not task.contexts:  # the task only waits, so it has no container to extend
+            break  # the task will not run, or the plan is invalid, so further variants are of no use
+    renderer.matrix = LiteralMatrix()  # neither pass is running any more
+    if variants and variants[0].wait and not task.contexts:  # it only waits, so `_covering` has no container to change
         return replace(task, variants=tuple(variants))
     if whole.is_needed and not variants:
         # The task still has placeholders instead of matrix values. Should it get any jobs, they must fail, not run.
         return replace(task, refusal=task.refusal or "its matrix has too many combinations: shorten its lists")
-    return _covering(task, tuple(variants)) if variants and task.contexts else task
+    if variants and task.contexts:
+        return _covering(task, tuple(variants))
+    return task  # it needs no variants, or has no container in which to run their steps
 
 
 def _label_action_uses(expander: Expander, first_use: int, *, variant_index: int) -> None:
@@ -90,7 +100,8 @@ def _keys_of(task: Task, names: frozenset[str]) -> list[str]:
     # A list is unknown if it is computed during the run. It is stored as "[]" if it had an error, or in lint if it
     # depends on an unknown parameter.
     unknown = {name: [_UNKNOWN] for name, text in task.matrix.lists if name in late or text == "[]"}
-    legs, _ = legs_of(replace(task.matrix, split_jobs=0), unknown)
+    without_split = replace(task.matrix, split_jobs=0)  # the jobs that `split` makes of a combination share a variant
+    legs, _count = legs_of(without_split, unknown)  # `legs` is empty if there are too many combinations
     keys = list(dict.fromkeys(variant_key(leg.values, names.intersection(leg.values)) for leg in legs))
     return keys if len(keys) <= limits.LEGS_MAX else keys[:1]
 
@@ -106,6 +117,7 @@ def _variant(expander: Expander, use: CallSite, group: TaskSource, plan: _Planne
         use = replace(use, scope=scope_with_matrix)
     bytes_left = expander.budget.bytes
     variant = plan(use, group)
+    # The budget limits the size of the plan. Replace whatever `plan` has charged with the size of the whole variant.
     expander.budget.bytes = bytes_left - sparse_size(variant)
     return variant
 

@@ -11,6 +11,12 @@ mapping with `steps`, as a mapping with the command of its only step, or as a ma
 These constants hold the keys that each form allows: `DEFINITION` for a file with tasks, `LEAF` for a single-step file,
 `GROUP` for a task with `steps`, `SHORT_GROUP` for a task with a command, `WITH_CALL` for one with `call`, and `STEP`.
 
+`COMMANDS` lists the keys that say what a step runs, by precedence: `dep`, `run`, `script`, `command`, `entrypoint`,
+`settings`, `build` and `publish`. The key `todo` marks what `pistage import` could not convert. The key `on` has two
+meanings: a file's triggers, and a step's "failure hooks", which are scripts to run after it fails.
+
+A parameter named `keys` is the mapping that holds a task's own keys and their values.
+
 The fields named `settings` hold keys such as `env`, which are listed in `SETTINGS`. They are unrelated to the key
 `settings` of a plugin step.
 """
@@ -80,8 +86,10 @@ from pistage.value import Frozen, field, replace
 _NO_SETTINGS = MapNode(entries={}, keys={})
 #: In a single-step file, these keys apply to the implicit task rather than to the step.
 _OF_ONLY_TASK = ("artifacts", "reports", "approve", "deploys", "retires", "reuse")
+#: In a single-step file, these keys apply to the file, as they do in a file with tasks.
+_OF_FILE = DEFINITION.keys - {*TASKS_KEYS, "image", "description"}
 #: In a single-step file, these keys belong to the file or its implicit task. All others belong to the step.
-_NOT_OF_ONLY_STEP = (DEFINITION.keys - {*TASKS_KEYS, "image", "description"}) | {*_OF_ONLY_TASK}
+_NOT_OF_ONLY_STEP = _OF_FILE | {*_OF_ONLY_TASK}
 
 #: The steps whose container a pipeline cannot configure, with the reason.
 _WITHOUT_CONTAINER = {
@@ -112,12 +120,12 @@ class StepSource(Frozen):
 
     @property
     def build(self) -> Node | None:
-        """Return the value of `build`, or None if the step does not build an image."""
+        """Return the value of `build`, or None unless it is the step's command key with the highest precedence."""
         return self.node.get("build") if _command_keys(self.node)[:1] == ["build"] else None
 
     @property
     def publish(self) -> Node | None:
-        """Return the value of `publish`, or None if the step does not publish an image."""
+        """Return the value of `publish`, or None unless it is the only command key. All others take precedence."""
         return self.node.get("publish") if _command_keys(self.node) == ["publish"] else None
 
 
@@ -144,7 +152,7 @@ class TaskSource(Frozen):
     approve: Node | None = None
     wait: Node | None = None
     deploys: Node | None = None
-    retires: Node | None = None
+    retires: Node | None = None  # an environment that the task shuts down
     reuse: Node | None = None
     concurrency: Node | None = None
     split: Node | None = None
@@ -194,7 +202,8 @@ def parse_pistages(
     check_keys(report, root, DEFINITION if tasks_key else LEAF)
     is_async = boolean_field(report, root.get("async"), "async")
     with_ = map_field(report, root.get("with"), "with")
-    inputs = inputs_field(report, root.get("inputs"), with_, has_time=True)  # a default may read `.schedule`
+    # `has_time` allows an input's default to be the time of a schedule, as in `{{ .schedule.date }}`.
+    inputs = inputs_field(report, root.get("inputs"), with_, has_time=True)
     triggers, failure_hooks = parts_of_on(root)
     events = events_field(report, triggers)
     check_events(report, triggers, events)
@@ -335,7 +344,8 @@ def _group(name: str, tasks: MapNode, report: DocumentReport) -> TaskSource | No
     node = tasks.entries[name]
     match node:
         case ListNode():
-            return _group_from_step_list(name, node, node, report, _NO_SETTINGS)
+            # The whole task is its list of steps, so it has no keys of its own.
+            return _group_from_step_list(name, steps=node, node=node, report=report, keys=_NO_SETTINGS)
         case MapNode() if node.get("call") and not any(node.get(key) for key in ("steps", *COMMANDS)):
             return _calling_group(name, node, report)
         case MapNode():
@@ -363,7 +373,10 @@ def _report_ignored_call(node: MapNode, report: DocumentReport) -> None:
 
 
 def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSource | None:
-    """Parse a task with `call`."""
+    """Parse a task with `call`.
+
+    Keys outside `SHORT_GROUP` are reported as unknown. Those in it that `WITH_CALL` lacks get a more specific error.
+    """
     check_keys(report, node, SHORT_GROUP)
     _blocking_todos(node, report, has_work=True)
     ineffective = [key for key in node.entries if key in SHORT_GROUP.keys - WITH_CALL and node.get(key) is not None]
@@ -452,7 +465,7 @@ def _build_group(
         settings=_settings(keys),
         outputs=outputs_field(report, keys.get("outputs")),
         matrix=keys.get("matrix"),
-        max_parallel=count_field(report, keys.get("max_parallel"), "max_parallel", limits.LEGS_MAX, 1),
+        max_parallel=count_field(report, keys.get("max_parallel"), "max_parallel", most=limits.LEGS_MAX, least=1),
         fail_fast=boolean_field(report, keys.get("fail_fast"), "fail_fast"),
         may_fail=boolean_field(report, keys.get("may_fail"), "may_fail"),
         artifacts=keys.get("artifacts"),
@@ -588,7 +601,8 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
     # Those of `dep`, `run`, `script`, `command` and `entrypoint` that the step has, in this order.
     present = [key for key in _command_keys(node) if key not in {"settings", *_WITHOUT_CONTAINER}]
     if not present and _command_keys(node):
-        return check_script(node, report)  # a build, or a plugin image with its own entrypoint
+        # The step builds or publishes an image, or is a plugin. `check_script` rejects a stray key such as `language`.
+        return check_script(node, report)
     if not present:
         _report_missing_command(node, report)
         return False
@@ -598,7 +612,8 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
 def _report_missing_command(node: MapNode, report: DocumentReport) -> None:
     """Report a step without a command, unless it has one under another CI tool's key, which is already an error."""
     unknown = [key for key in node.keys if key not in STEP.keys and node.get(key) is not None]
-    # `called` is Pistage's name for an unknown key. That key is an error only if slips are not forgiven.
+    # `called` is the Pistage key that corresponds to another tool's key. `check_keys` has reported such a key as a
+    # slip. Where slips are forgiven, that was only a warning, so the error below is still needed.
     pistage_equivalents = (explain_unknown_key(key, STEP, homes=HOMES).called for key in unknown)
     is_already_reported = not report.forgives_slips and any(name in COMMANDS for name in pistage_equivalents)
     if not is_already_reported:

@@ -6,6 +6,16 @@ An update ("move") goes from the commit `before` to the commit `after`. "" means
 "causes" of a commit are the accounts that brought it to the ref. A repository's `fence` is the Raft log index of its
 last change, so a command with another fence was prepared from outdated settings.
 
+An "edit" is a move that changes only the title, draft state or labels of a pull request. Its `edited_from` is the pull
+request as it was before. A command's `cause` is unrelated to the causes of a commit: it is a word for the repository's
+list of events, which says what prompted the command.
+
+A repository `has_heads` once its initial refs are stored. It `is_lost` if it is gone from its address. It `is_restored`
+from a restore from backup until polling has caught up.
+
+The column `files` lists the pipeline files of the ref's commit. `may_have_caches` is false if no run has stored a cache
+on the ref. `layers_removed_at` is when the cached layers of its image builds were last removed.
+
 The column `skips` lists the pipeline files that got no run for the ref's commit, as a JSON object. If a file was
 skipped because an earlier run had already passed, its value is that run's id. Otherwise its value is "".
 """
@@ -86,6 +96,7 @@ def carry_out(tx: Transaction, command: c.HeadCommand) -> dict[str, object]:
 def _note(tx: Transaction, repository: StoredRepository, command: c.NoteRepository) -> None:
     """Update a repository's default branch and sync status."""
     if command.default_branch and command_version(tx.db) >= versions.PUSHES_SINCE:
+        # If the default branch was renamed, its old name counts as deleted.
         identities.note_default_branch(tx, repository, command.default_branch)
     noted = (command.default_branch, command.problem, command.is_lost, command.has_caught_up)
     tx.db.execute(_NOTE, (*noted, repository.id))
@@ -125,7 +136,7 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
             tx.db.execute(_SET_CAUSES, (codec.to_json(Causes, causes), repository.id, move.ref))
         if commit not in {"", move.after}:  # the ref existed, and has left its commit
             commit_statuses.record_ref_moved(tx, repository.id, move.ref, commit)
-        pull_comments.record_move(tx, repository.id, move)
+        pull_comments.record_move(tx, repository.id, move)  # for Pistage's comment on a pull request
         run_ids = make_runs_of(tx, repository, move, causes)
         if run_ids or move.reason:
             _record_event(tx, repository, command.cause, move, run_ids)
@@ -148,11 +159,13 @@ def _edit(tx: Transaction, repository: StoredRepository, move: c.HeadMove, cause
     """Apply the edit of a pull request to its ref. New runs get the same causes as the commit's earlier runs."""
     key = (repository.id, move.ref)
     commit, stored_pull, skips, stored_causes = tx.db.execute(_BEFORE_EDIT, key).fetchone() or ("", None, None, None)
-    if commit != move.after or (stored_pull and codec.from_json(PullRequest, stored_pull) != move.edited_from):
+    if commit != move.after:  # the ref has moved since the command was prepared
         raise _stale_fence_error()
-    files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
+    if stored_pull and codec.from_json(PullRequest, stored_pull) != move.edited_from:  # an edit was stored since then
+        raise _stale_fence_error()
+    files_with_runs = {run.plan.git.file for run in move.runs if run.plan.git is not None}
     if skips:  # the files that get a run now are no longer skipped
-        remaining = {file: one for file, one in json.loads(skips).items() if file not in files}
+        remaining = {file: one for file, one in json.loads(skips).items() if file not in files_with_runs}
         skips = codec.canonical_json(remaining)
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
     tx.db.execute(_EDIT, (pull_request, skips, *key))
@@ -168,13 +181,14 @@ def _edit(tx: Transaction, repository: StoredRepository, move: c.HeadMove, cause
 
 def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Causes | None:
     """Return who caused a move: by closing a pull request, by a push, or through a pull request. None means unknown."""
-    if not move.after:
+    if not move.after:  # the ref is gone, which starts runs only if it was a pull request
         git = move.runs[0].plan.git if move.runs else None
         return None if git is None else push_attribution.of_close(tx.db, repository.id, git, tx.at)
     if command_version(tx.db) < versions.PUSHES_SINCE:
         return None
     if move.pull_request is None:
         causes = push_attribution.of_commit(tx.db, repository.id, move.ref, move.after, tx.at, between=move.commits)
+        # If the list of the move's commits is incomplete, some of the pushes cannot be identified (`has_gap`).
         return replace(causes, has_gap=True) if move.has_more_commits else causes
     return push_attribution.of_pull_request(tx.db, repository.id, move.pull_request, move.after, tx.at)
 
@@ -185,12 +199,13 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
         tx.db.execute("DELETE FROM head WHERE repository_id = ? AND ref = ?", (repository.id, move.ref))
         task_results.forget_ref(tx, repository.id, move.ref)
         if command_version(tx.db) >= versions.PUSHES_SINCE:
-            identities.note_deletion(tx, repository, move.ref)
+            identities.note_deletion(tx, repository, move.ref)  # a new ref of this name must inherit no rights
         return
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
     files = None if move.files is None else codec.canonical_json(move.files)
     skipped_files = move.skips or ()
-    # A skipped file has a fingerprint if it was skipped because an earlier run, `relies_on`, had already passed.
+    # A file that was skipped because an earlier run had passed has a "fingerprint", the record of that earlier result.
+    # Its `relies_on` is the id of that run.
     fingerprints = {one.file: one.fingerprint for one in skipped_files if one.fingerprint is not None}
     run_by_file = {one.file: "" for one in skipped_files}
     run_by_file |= {file: fingerprint.relies_on for file, fingerprint in fingerprints.items()}
@@ -199,11 +214,13 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
     if former is None:
         created_at = None
         # A new ref has no caches yet. Older masters do not track this, and leave the column at its default, true.
-        may_have_caches = command_version(tx.db) < versions.REF_CREATION_SINCE
+        has_older_masters = command_version(tx.db) < versions.REF_CREATION_SINCE
+        may_have_caches = has_older_masters
     else:
         created_at, may_have_caches = former
     tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request, files, skips, may_have_caches))
     identities.note_creation(tx, repository, move.ref, created_at or tx.at)
+    # Copy the earlier results to this ref, as the baseline with which its later commits are compared.
     task_results.note_skips(tx, move.ref, move.after, fingerprints.values())
 
 

@@ -5,7 +5,10 @@ from the end. `WITHOUT_LIMIT` is a huge number that stands for no limit. The oth
 
 - `has_lines`: the response consists of lines. Otherwise it consists of chunks, as they arrived from the agent.
 - `has_hits`: the response has only the numbers of the matching lines.
-- `counts_lines`: `limit` is a number of lines. This is also possible for chunks, as in "the raw bytes of 10 lines".
+- `counts_lines`: `limit` is a number of lines, because `by` is lines or the request is a search. The response can still
+  consist of chunks, as in "the raw bytes of 10 lines".
+- `pattern`, `before`: search for matching lines, and only before that line number.
+- `is_followed`: wait for new output. `is_by_time`: sort by time. `has_controls`: keep ANSI control sequences.
 - `part`: how many bytes of the first chunk the client already has, when it resumes a response.
 - `is_stale`: the client accepts this master's copy of the logs, even if it is not up to date.
 
@@ -13,7 +16,12 @@ An `OutputPiece` refers to a chunk. If its `missing` is set, it marks a gap in t
 every `OutputPiece` is such a gap.
 
 A run that reuses task results also shows the logs of the earlier runs. A "source" is one of these runs, and a "record"
-is the entry of one chunk in a source's log index. An "open" line is one that has no newline yet.
+is the entry of one chunk in a source's log index. An "open" line is one that has no newline yet. Open lines are
+numbered after all complete lines.
+
+A log stream is the stdout or stderr of one step. The `selection` has the streams that the client asked for. The
+`layout` is a snapshot of their sizes and line counts, for seeking. `files.do` runs a function in a thread. An event
+stream is something else: a response of server-sent events.
 """
 
 from __future__ import annotations
@@ -84,6 +92,8 @@ class ReaderResources:
     def reader(self, *, is_visitor: bool = False, project: str = DEFAULT_PROJECT) -> Iterator[None]:
         """Count a client as reading logs from this master for the duration of the `with` block.
 
+        Visitors are admitted only while half of the capacity is free.
+
         Raises PistageError `unavailable` if too many clients are already reading. There are two limits:
         `turns.readers` counts all clients, and `_places` keeps each project within its fair share.
         """
@@ -120,9 +130,12 @@ class LogResponse:
         self._live = live
         self._sender = sender
         self._start = OutputPosition()
-        self._to_skip = 0  # bytes or lines to skip before the first requested one
-        self._first_line = 0
+        # How far the requested offset lies beyond the end of the logs so far. That much new output is skipped: bytes by
+        # `limit_batches`, and the lines of a response in raw bytes by `_skip_lines`.
+        self._to_skip = 0
+        self._first_line = 0  # a response of lines leaves out those with a lower number
         # How many more lines may be sent. For hits, the limit applies only to the listed numbers, and all are counted.
+        # A limit in bytes or chunks is never counted down here, because `limit_batches` applies it.
         self._left = WITHOUT_LIMIT if options.has_hits else options.limit
         self.next_line = 0  # the first line that has not been searched yet
         self.total_lines = 0  # includes unfinished lines; set only if lines are counted
@@ -136,14 +149,14 @@ class LogResponse:
         """
         # Fast path for an unlimited event stream that starts at a chunk's number. A thousand may be requested at once.
         if self._options.is_simple_stream:
-            await self._live.readable(self._selection.run_id)
+            await self._live.readable(self._selection.run_id)  # raises if this master has lost its leadership
             source, record = divmod(self._options.offset, SOURCE_RECORDS_MAX)  # a chunk's number encodes both
             self._start = OutputPosition(source, record, self._options.part)
             return
         self._layout = await self._live.layout(self._selection)
         is_empty = not any(sizes.total() for sizes in self._layout.sizes)
         if is_empty and self._options.form is LogResponseFormat.BYTES and not self._options.is_stale:
-            await self._live.refuse_if_lost(self._selection)
+            await self._live.refuse_if_lost(self._selection)  # an empty response would suggest that there was no output
         await self._files.do(self._find_start)
         if self._options.counts_lines:
             self.total_lines = await self._files.do(lambda: self._layout.lines + len(self._layout.open_lines()))
@@ -172,7 +185,7 @@ class LogResponse:
         self._start, self._first_line = layout.find_from_end(options.by, count)
         if options.by is OutputUnit.LINE and not options.has_lines:
             # A response of chunks is not filtered by line number later, so it must start exactly at the first line.
-            # `layout.lines` counts the newlines. Open lines have higher numbers, but start after the last newline.
+            # `layout.lines` is the number of complete lines. If the first line is open, start after the last of those.
             self._start, _ = layout.find(OutputUnit.LINE, min(self._first_line, layout.lines))
 
     async def write(self) -> None:
@@ -398,6 +411,7 @@ class LogResponse:
         No search pattern is applied.
         """
         async for pieces in self._read(batches):
+            # Reading may have begun in the middle of a stream's line. Look up where each such line starts.
             for source, keys in lines.unknown_streams([item for item, _ in pieces]).items():
                 lines.set_line_starts(source, await self._line_starts(source, keys))
             for item, data in pieces:
@@ -417,6 +431,8 @@ class LogResponse:
         - `read` has seen all logs, or the client has limited the response in bytes or chunks: use only its lines.
         - `read` stopped at a requested time: use only the stored logs.
         - `read` started in the middle: use its lines, and the stored logs for the streams that it has not seen.
+
+        The function `open_lines` sorts the lines, and numbers them from its second argument on.
         """
         options = self._options
         until = self._selection.query.until

@@ -5,7 +5,15 @@ therefore works immediately, even if the Git provider cannot reach the masters.
 
 In this module, `known` is the repository that is already stored under the requested name. A repository's "marks" are
 the lists and flags that keep their stored values if a request omits them, such as `untrusted_branches`. `sent` is the
-request's body. `known.is_lost` means that the repository has disappeared from its stored URL.
+request's body. `known.is_lost` means that the repository has disappeared from its stored URL. A "move" gives a stored
+repository a new URL, and `sent.move` is the user's consent to that.
+
+A branch or repository is "suspended" if, for example, someone else may have taken its name. It then gets no secrets
+until an admin "renews" it.
+
+A provider may be registered as a GitHub App. Its `hook_url` is set if the App has one webhook for all its repositories.
+
+The response, an `AddedRepository`, is a dict. Several helpers each return a part of it, and `put` merges them.
 """
 
 from __future__ import annotations
@@ -79,7 +87,7 @@ class RepositoryAddition(Frozen):
     project: str
     name: str
     owner: str
-    known_by: tuple[str, ...]  # the users other than `owner` who created the request's API token
+    known_by: tuple[str, ...]  # other users who created the request's API token, and so count as owners too
     sent: RepositoryBody
     known: StoredRepository | None
     forge_id: str = ""  # the provider's id for the repository at the requested URL
@@ -263,7 +271,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         stores_login = bool(sent.password) or (known is not None and self.secrets.has_key)
         await self._store(addition, settings, login if stores_login else None)
         warnings = plain_http_warnings(settings.url) if sent.password else []
-        if known is not None:
+        if known is not None:  # a repository that is added by URL is only polled, so remove any earlier webhook
             warnings = warnings + await self._hooks.remove(known)
         return {"hook": None, "warnings": warnings}
 
@@ -316,10 +324,10 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         """Store a repository that is polled or uses its App's webhook. Return that webhook's status, if it is used."""
         hook = None
         uses_app_hook = settings.poll_s is None
-        if uses_app_hook:
+        if uses_app_hook:  # adopt the state of the App's webhook, unless this repository has `MISSED` a delivery
             settings = self._hooks.with_app_hook(settings, forge.settings, addition.known)
             hook = await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
-        await self._store(addition, settings, RepositoryCredentials())
+        await self._store(addition, settings, RepositoryCredentials())  # clears an earlier login or webhook secret
         return hook
 
     async def _delete_replaced(self, known: StoredRepository, *, is_asked_for: bool, has_new_url: bool) -> list[str]:
@@ -357,7 +365,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             hook_id, hook_status = await hook.make(secret)
         credentials = RepositoryCredentials(hook_secret=secret)
         hooked = replace(settings, hook_id=hook_id)
-        repository_id = await self._store(addition, hooks.unconfirmed(hooked), credentials)
+        polled_until_first_delivery = hooks.unconfirmed(hooked)
+        repository_id = await self._store(addition, polled_until_first_delivery, credentials)
         hook_status = await hooks.test(
             NewHook(hook=hook, id=hook_id, shown=hook_status, can_test=can_test, repository_id=repository_id)
         )
@@ -378,7 +387,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         # Send the provider's id only once all masters support that field.
         forge_id = addition.forge_id if self.replica.command_version >= versions.PUSHES_SINCE else ""
         command = replace(command, is_move=addition.is_move_to(settings), forge_id=forge_id, known_by=addition.known_by)
-        return str((await self._hooks.store(command, credentials))["id"])
+        stored = await self._hooks.store(command, credentials)  # encrypts the credentials, and proposes the command
+        return str(stored["id"])
 
     async def _checkout_warnings(self, repository: StoredRepository, deadline: float) -> list[str]:
         """Check that agents could get credentials to clone a repository in a strict project, and return a warning if
@@ -455,6 +465,7 @@ def access_warnings(access: ForgeAccess, settings: Repository) -> list[str]:
 
 @asynccontextmanager
 async def _calling_provider(at_forge: ForgeRepository) -> AsyncIterator[None]:
+    """Limit the block's requests to the Git provider to `_FORGE_S`, and report the provider's errors as `conflict`."""
     async with provider_errors_as_conflict(), asking(at_forge.url, _FORGE_S):
         yield
 

@@ -3,7 +3,8 @@
 A "bundle" is the stored files of one artifact or cache, and is named by a digest. A checkpoint is an artifact from
 which the next attempt can resume. A cache is identified by the nine columns of `CACHE_KEY`: project, pipeline,
 is_untrusted, stranger, action, repository_id, git_ref, key and files_hash. `stranger` keeps the caches of different
-untrusted runs apart, and is '' for a trusted cache.
+untrusted runs apart, and is '' for a trusted cache. `action` does the same for registered actions, so that a pipeline
+cannot plant files that are used with an action's secrets. `key` is the cache's name in the pipeline file.
 
 `@reads_details` makes a query also work for a run whose details history compaction has compressed.
 """
@@ -53,7 +54,8 @@ ORDER BY tried.age LIMIT 1
 _TRIES_MAX: Final = 100
 
 
-# Each task's "home" is the run that executed it: an earlier run if the task was carried over or reused.
+# Each task's "home" is the run that executed it. If a retry or `reuse` took the result from an earlier run, `kept_from`
+# is that run, and `kept_position` is the task's position there.
 _HOMES: Final = """
 SELECT name, COALESCE(kept_position, position) AS position, COALESCE(kept_from, run_id) AS home
 FROM task WHERE run_id = ?
@@ -104,7 +106,7 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
     for one in task.files:
         sources = await sources_of(snapshot, run_id, one.task, one.artifact)
         absent |= {(source.task, source.artifact) for source in sources if not source.bundle}
-        if one.keeps_paths:
+        if one.keeps_paths:  # the files of all producing jobs are merged at their original paths
             found += await merged_files(snapshot, run_id, task.name, sources, f"{one.task}.{one.artifact}")
         else:
             found += (_in_directory(one.directory, source, aliases) for source in sources if source.bundle)
@@ -116,7 +118,7 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
         if artifact.is_resumed:
             bundle = await snapshot.value(_RESUMED, (run_id, task.name, artifact.name, _TRIES_MAX))
             if bundle is not None:
-                found.append(StoredFiles(directory="", bundle=str(bundle)))
+                found.append(StoredFiles(directory="", bundle=str(bundle)))  # "" keeps the files' original paths
     return tuple(found)
 
 
@@ -226,7 +228,8 @@ async def best_cache(
     Caches stored by older agents do not record their paths. They are offered for any paths, and the agent checks
     whether they match.
 
-    `older_than` is the id of an attempt. It excludes the caches that other runs have saved since its assignment.
+    `older_than` is the id of an attempt. It excludes the caches that other runs have saved since its assignment. Those
+    may be newer than its checkout, so a build tool would take outdated files in them for up to date.
     """
     parameters = (
         attempt.project,  # ?1
@@ -246,8 +249,8 @@ async def best_cache(
 # ?1 project, ?2 pipeline, ?3 is_untrusted, ?4 stranger, ?5 action, ?6 key, ?7 files_hash, ?8 repository id, ?9 Git ref,
 # ?10 `older_than`. The conditions are, in order:
 # - A trusted cache (whose `stranger` is '') is readable by any run. An untrusted cache is readable only by untrusted
-#   runs of the same external contributor. The two `IN` tests alone would also admit an untrusted cache whose `stranger`
-#   is '', so the next line requires an untrusted cache to have exactly the attempt's `stranger`.
+#   runs of the same external contributor. The two `IN` tests preselect the trusted caches and the attempt's own kind.
+#   `NOT is_untrusted OR stranger = ?4` then removes any untrusted cache whose `stranger` differs from the attempt's.
 # - Caches of image layers, whose `files_hash` starts with `LAYERS_KEY`, are left out.
 # - The cache belongs to the attempt's ref, or to the default branch.
 # - A `files_hash` is "PATHS:FILES", two hashes, and `substr` extracts "PATHS:". That part must be the same, or be
@@ -302,7 +305,8 @@ async def caches(
 _BEFORE_ALL: Final = ("", -1, "", "", "", "", "", "")
 # In the following queries, ?1 to ?9 are the `CACHE_KEY` after which the page starts. Then come ?10 project, ?11
 # pipeline, ?12 key, ?13 limit, ?14 repository name and ?15 Git ref. A filter that is NULL matches everything.
-# The pipeline filter accepts a full name or a short name.
+# `_STEP_CACHES` and `_RESULTS` each select one page, and `_CACHES` merges the two. `_IS_ASKED` is the condition that
+# both share: the row lies after the page's start, and passes all filters but ?12. ?11 is a full name or a short name.
 _IS_ASKED: Final = f"""
 ({CACHE_KEY}) > (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) AND project = ?10
 AND (pipeline = COALESCE(?11, pipeline)
@@ -315,8 +319,8 @@ _STEP_CACHES: Final = f"""
 SELECT {CACHE_KEY}, run_id, files, size, at, used_at, NULL AS until FROM cache
 WHERE {_IS_ASKED} AND key = COALESCE(?12, key) ORDER BY {CACHE_KEY} LIMIT ?13
 """
-# Lists reusable task results in the form of caches, with the task name as the cache key and the reuse key as the file
-# hash.
+# Lists reusable task results with the columns of caches. The task's name becomes `key`. The reuse key (`result.key`),
+# which identifies the task's inputs, becomes `files_hash`. `until` is when the result expires.
 # - The inner query leaves out the results without a reuse key, and those of runs that had a debug shell.
 # - Its last line repeats the start of the page, so that SQLite can seek to it in the index. ?2 is the pipeline, ?6 the
 #   repository's id, ?7 the Git ref, ?8 the key and ?9 the file hash of the previous page's last row.
@@ -454,10 +458,12 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
 
 # Finds any cache that has not been used after the given time.
 _IS_UNUSED: Final = "SELECT 1 FROM cache WHERE used_at <= ? LIMIT 1"
-# The parameters are `unused_since`, whether to measure bytes instead of counting caches, and the limit. Caches that are
-# unused since that time sort first, then untrusted ones. The next sort key is a running total for each project, from
-# its most recently used cache to its least. For example, three caches of 1 GB get 1, 2 and 3 GB. The highest total goes
-# first, which is the oldest cache of the project that uses the most.
+# Lists the caches in the order of eviction. The parameters are `unused_since`, whether to measure bytes instead of
+# counting caches, and the limit. The sort keys are:
+# 1. `used_at > ?` is 0 for the caches that have not been used after `unused_since`, so those go first.
+# 2. Untrusted caches go before trusted ones.
+# 3. `SUM` is a running total for each project, from its most recently used cache to its least. For example, three
+#    caches of 1 GB get 1, 2 and 3 GB. The highest total goes first: the oldest cache of the project that uses the most.
 _LEAST_USED: Final = f"""
 SELECT {CACHE_KEY}, size, used_at FROM cache
 ORDER BY used_at > ?, is_untrusted DESC,

@@ -7,7 +7,15 @@ in `leg_of`. A task is "late" if the leader must resolve something before it sta
 A "call" is a task that runs the tasks of another pipeline. Each called task has the call's position in `call_of`.
 
 The imported SQL expressions describe the current row of `task`. `SPEC` is its `spec` or, for a job whose `spec` is
-empty, that of its matrix. `WAIT` is the `wait` in that JSON. `POSITION_OF` finds a task's position from its name.
+empty, that of its matrix. `WAIT` is the `wait` in that JSON. `POSITION_OF` finds a task's position from its name, in
+the run ?1. `MATRIX_NAME` and `CALL_NAME` name the task's matrix and call. `ORIGINAL_TASK` is the run and position that
+hold its attempts. That is an earlier run (`kept_from`) if a retry has "carried over" the result, or `reuse` found it.
+
+The table `task_values` holds what a task gets during the run: the values of its runtime expressions (`late`), its
+`matrix` values, its `outputs`, and the runs that it has waited for (`awaited`). `unplaced_at` is since when a task has
+waited for capacity on its agent. An attempt `is_returned` if the agent gave it back before any step started. Its
+`failure` is the kind of failure, where 'failure' means that a step itself failed.
+
 `@reads_details` makes a function also work for a run whose rows history compaction has compressed.
 """
 
@@ -45,9 +53,9 @@ async def tasks_to_show(snapshot: Snapshot, run_id: str, task_name: str | None) 
 _ANY_LENGTH = 1 << 62
 _OUTPUTS = "SELECT COUNT(*) AS count, COALESCE(SUM(LENGTH(outputs)), 0) AS size FROM task_values WHERE run_id = ?"
 # ?1 is the run, ?2 a task's name or NULL for all tasks, and ?3 the length above which a task's outputs are omitted.
-# `is_split` is true for a matrix whose late values are known and that has no `reason` to wait. Such a matrix is shown
-# as running, even if its state is pending. In the result, `leg_of` and `called_by` are not positions, but the names of
-# the task's matrix and call. `is_split` is unrelated to the key `split`, which divides files among jobs.
+# - `is_split` is true for a matrix whose late values are known and that has no `reason` to wait. Such a matrix is shown
+#   as running, even if its state is pending. The name is unrelated to the key `split` of a pipeline file.
+# - `leg_of` and `called_by` are not positions here, but the names of the task's matrix and call.
 _TO_SHOW = f"""
 SELECT task.run_id, task.position, name, state, reason, needs, queue_timeout_ms, cancel_reason, cleanup_until,
   kept_from, reuse_state, unplaced_at, started_at, finished_at, {SPEC} AS spec, task_values.late,
@@ -68,7 +76,7 @@ async def tasks_to_explain(snapshot: Snapshot, run_id: str) -> list[Row]:
 
 
 # `is_held` marks a task whose check for a reusable result is due, but whose run waits for its concurrency group.
-# `legs_open` counts the unfinished jobs of a matrix.
+# It is unrelated to a `hold` for debugging. `legs_open` counts the unfinished jobs of a matrix.
 _TO_EXPLAIN = f"""
 SELECT run_id, position, name, state, reason, needs, queue_timeout_ms, kept_from, reuse_state, ready_at, leg_of,
   unplaced_at, reuse_state IS 'due' AND (SELECT {IS_HELD} FROM run WHERE id = task.run_id) AS is_held,
@@ -151,7 +159,7 @@ async def due_to_resolve(snapshot: Snapshot, count: int) -> list[Row]:
 
 
 async def runs_due_to_split(snapshot: Snapshot) -> list[str]:
-    """Return the runs with a task whose files the leader must divide."""
+    """Return the runs with a task that has the key `split`, and whose files the leader must divide among its jobs."""
     return [run_id for (run_id,) in await snapshot.rows(f"SELECT DISTINCT run_id {_DUE_SPLITS} ORDER BY run_id")]
 
 
@@ -172,7 +180,8 @@ async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[
     `due` is the row of the task to evaluate, and `read` names the tasks whose outputs the expressions refer to.
 
     Return the total length of those outputs, and the rows of the upstream tasks. The list of rows is empty if the
-    length exceeds `READ_OUTPUTS_CHARS_MAX`.
+    length exceeds `READ_OUTPUTS_CHARS_MAX`. Otherwise it also has the other needed tasks that are neither pending nor
+    successful, without their outputs.
     """
     if not read:
         return 0, []
@@ -186,7 +195,7 @@ async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[
 # Each task that the leader must resolve is found by exactly one of three queries:
 # - `_DUE_UNCHANGED` finds the tasks that their `changed` key would skip. For these, `_SINCE` is the commit that the
 #   files were compared with. For all other tasks, it is ''.
-# - `_DUE_SPLITS` finds the other tasks that have `split`.
+# - `_DUE_SPLITS` finds the other tasks that have `split`. It starts at FROM, and each caller adds its own SELECT.
 # - `_DUE` finds the rest.
 _SINCE: Final = "COALESCE(IIF(json_valid(spec), json_extract(spec, '$.unchanged_since'), NULL), '')"
 _HAS_SPLIT: Final = "IIF(json_valid(spec), json_type(spec, '$.split') IS 'object', 0)"
@@ -206,7 +215,7 @@ FROM task INDEXED BY task_unchanged_due WHERE {_IS_DUE} AND {_SINCE} != '' ORDER
 # 2. The second adds the matrix jobs of each task that is read.
 # 3. The third adds the tasks that are called by each task that is read. Only these get a `call_of`.
 # The tasks from 2 and 3 count as read too, so the recursion continues into them.
-_WITH_NAMED: Final = f"""
+_WITH_NEEDED: Final = f"""
 WITH RECURSIVE needed (position, is_read, call_of) AS (
   SELECT {POSITION_OF.format("need.value")}, need.value IN (SELECT value FROM json_each(?3)), NULL
   FROM json_each(?2) AS need
@@ -216,7 +225,7 @@ WITH RECURSIVE needed (position, is_read, call_of) AS (
   WHERE is_read AND run_id = ?1 AND task.call_of = needed.position AND leg_of IS NULL)
 """
 _READ_CHARS: Final = f"""
-{_WITH_NAMED} SELECT SUM(LENGTH(outputs)) FROM needed CROSS JOIN task_values USING (position)
+{_WITH_NEEDED} SELECT SUM(LENGTH(outputs)) FROM needed CROSS JOIN task_values USING (position)
 WHERE run_id = ?1 AND is_read
 """
 # Selects the tasks in `needed`. A task that is not read is left out if it is pending or has succeeded. The columns are
@@ -229,7 +238,7 @@ WHERE run_id = ?1 AND is_read
 # - the position of its call,
 # - its exit code: 0 after a success, that of the last attempt if a step failed with one, and otherwise NULL.
 _NEEDED: Final = f"""
-{_WITH_NAMED} SELECT task.name, task.state, task.spec,
+{_WITH_NEEDED} SELECT task.name, task.state, task.spec,
   IIF(is_read, COALESCE(task_values.outputs, ''), ''),
   task.position,
   task.legs_max IS NOT NULL,

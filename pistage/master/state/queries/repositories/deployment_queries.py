@@ -1,15 +1,21 @@
 """Queries that give the leader the data it needs to decide whether deployments may proceed.
 
 A deployment is a task that deploys to an environment, such as `production`. Each environment has a lock, so that its
-deployments run one at a time. A deployment needs a decision if it is marked `is_stale`, or if it is queued and can take
-the lock ("has its turn").
+deployments run one at a time. The leader must decide about a deployment in two cases:
 
-- The column `age` is the id of the first deployment in a chain of retries. A higher `age` means a newer deployment.
+1. It is marked `is_stale`: it has just become ready, or its environment has changed since the last decision.
+2. It is queued and can take the lock ("has its turn").
+
+- The column `age` is a sequence number, not a duration: higher is newer. It is the deployment's id, except that a retry
+  keeps the `age` of the original deployment.
+- The column `begun` numbers the deployments in the order in which they took the lock. It is NULL for those that never
+  did. `begun_at` is the time at which they took it.
 - A preview is a temporary environment for a pull request. A retirement is a deployment that takes an environment down.
 - An environment's scope is the repository that owns it, or `SHARED`.
 
 `HERE` selects the deployments to one environment, and `NAMED` selects the environment itself. In both, ?1 is the
-project, ?2 the environment's name and ?3 its scope. A unary `+` only keeps SQLite from using an index on that column.
+project, ?2 the environment's name and ?3 its scope. `OF_DEPLOYMENT` joins a deployment to its environment. `SCOPES`
+lists the scopes that have an environment of a given name. A unary `+` keeps SQLite from using an index on that column.
 """
 
 from __future__ import annotations
@@ -43,11 +49,13 @@ deployment.project = turn.project AND deployment.environment = turn.environment 
 # selects the deployments to the same environment. There are three conditions:
 #
 # - No running deployment holds the lock. There is one exception, which prevents a deadlock: the lock's holder is
-#   ignored if its run (`run`) waits for a slot that the run of the queued deployment (`own`) occupies.
+#   ignored if its run (`run`) waits for a slot that the run of the queued deployment (`own`) occupies. A slot is a
+#   place within the limit of a concurrency group, a queue or a project.
 # - No deployment to the environment is being tested. Its tests are later tasks of its run, which keep the lock so that
 #   they do not run against another deployment.
-# - The deployment is not paused, except by a restore. `PAUSES` lists the kinds of pauses, each followed by a space.
-#   A restore's pause is let through, because the decision then asks an admin to confirm the deployment.
+# - Nothing pauses the deployment. A freeze, a rollback, a lost deployment or a restore from backup can each pause an
+#   environment. `PAUSES` gives those that apply as a string, such as 'freeze rollback ', or ''. A restore alone does
+#   not count here, because the leader's decision then asks an admin to confirm the deployment.
 _HAS_TURN: Final = f"""
 turn.state = 'queued' AND NOT EXISTS (
   SELECT 1 FROM deployment JOIN run ON run.id = deployment.run_id JOIN run AS own ON own.id = turn.run_id
@@ -59,7 +67,7 @@ _DUE: Final = f"""
 SELECT project, environment, scope FROM deployment WHERE is_stale
 UNION SELECT project, environment, scope FROM deployment AS turn WHERE {_HAS_TURN}
 """
-# The columns that `_ordered` reads.
+# The columns from which `_ordered` builds an `OrderedDeployment`: the facts for comparing it with other deployments.
 _ORDERED: Final = """
 pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at, ref, task,
 release, contents, watched_contents, deployment.state, run_id, position, is_retirement, is_untested
@@ -75,7 +83,7 @@ _NEXT_FIRST: Final = "is_rollback DESC, MAX(age) OVER (PARTITION BY pipeline, ta
 # - The second SELECT finds the deployments that have their turn, and keeps the first in the order `_NEXT_FIRST`.
 # - `asked_at` is the creation time of the first deployment in the chain of retries, whose id is `age`. If that
 #   deployment was removed, `<=` finds the closest deployment before it.
-# - `ORDER BY problem != ''` puts the deployments last whose previous decision failed.
+# - `problem` is set if the leader's last attempt to decide failed. Those deployments sort last.
 _CASES: Final = f"""
 SELECT {_ORDERED}, problem, deployment.repository_id, run.is_untrusted, run.git_event,
   {IS_BY_PERSON} AS is_by_person, {meta.COMMAND_VERSION} >= {versions.PAUSES_SINCE} AS has_pauses,
@@ -106,7 +114,9 @@ SELECT fence, rule, (
 FROM environment WHERE {NAMED}
 """
 _NEW_ENVIRONMENT: Final = (0, "{}", None)  # stands in for a missing row: fence 0, an empty rule, and no home
-# Selects the task at position ?2 of the run ?1. For a matrix (`legs_max` is set), it selects the jobs instead.
+# Selects the task at position ?2 of the run ?1. For a matrix (`legs_max` is set), it selects the jobs instead, which
+# have ?2 in `leg_of`. `demand` is what a task needs of its agent, `SPEC` is its plan, and `late` has the values of its
+# runtime expressions.
 _JOBS: Final = f"""
 SELECT task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix
 FROM task LEFT JOIN task_values USING (run_id, position)
@@ -128,7 +138,7 @@ WHERE task.run_id = ?1 AND ?2 IN (task.position, task.leg_of) AND task.legs_max 
 #   environment, because pull request 7 may use `review/7` while pull request 8 uses `review/8`.
 #
 # If a person started the retiring run through the API, `own` is empty. The query then finds no ref.
-_USER: Final = """
+_REF_STILL_USING: Final = """
 SELECT head.ref FROM (
   SELECT project, repository_id, git_ref, json_extract(plan, '$.git.pull_request.branch') AS branch,
     json_extract(plan, '$.git.pull_request.base') AS base
@@ -252,7 +262,7 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
             asked_at=row["asked_at"] or 0,
         )
         if case.own.is_retirement and row["git_event"] == GitEvent.PULL_REQUEST_CLOSED:
-            case = replace(case, used_by=await _other_user(snapshot, case))
+            case = replace(case, used_by=await _still_used_by(snapshot, case))
         cases.append(case)
     return cases
 
@@ -283,17 +293,17 @@ async def repository_of(snapshot: Snapshot, repository_id: str | None) -> Stored
     return None if row is None else StoredRepository.of(tuple(row))
 
 
-async def _other_user(snapshot: Snapshot, case: DeploymentCase) -> str:
+async def _still_used_by(snapshot: Snapshot, case: DeploymentCase) -> str:
     """Name who still uses an environment that a closed pull request is about to retire. Return "" if nobody does.
 
-    That is the latest deployment if it came from another repository or from the default branch. Otherwise it is the ref
-    that `_USER` finds.
+    Look at the latest deployment since the environment was last retired. If it came from another repository or from
+    the default branch, return its title. Otherwise return the ref that `_REF_STILL_USING` finds.
     """
     last = next(iter(since_retirement(case.begun)), None)
     if last is not None and (last.repository != case.own.repository or last.ref == BRANCHES + case.default_branch):
         return last.title
     last_deployed_ref = "" if last is None else last.ref
-    row = await snapshot.row(_USER, (case.run_id, last_deployed_ref, case.environment, case.scope))
+    row = await snapshot.row(_REF_STILL_USING, (case.run_id, last_deployed_ref, case.environment, case.scope))
     return "" if row is None else ref_text(row["ref"])
 
 

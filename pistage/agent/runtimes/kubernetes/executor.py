@@ -321,6 +321,7 @@ class KubernetesExecutor:
         await PodSupervisor(self._pod(), context.id).carry_out(*secret_removals(command))
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
+        # The argument of `small_files` only names the directory in error messages.
         return await self._files(context.id, output_files.DIRECTORY).small_files(output_files.VARIABLE)
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:

@@ -194,6 +194,7 @@ def _dependencies(node: MapNode, report: DocumentReport) -> list[ScalarNode]:
 
 
 def _start_node(root: MapNode, report: DocumentReport) -> ScalarNode | None:
+    """Read `startNode`, the name of the task to start at. That task's dependencies are skipped."""
     node = root.get("startNode")
     is_named = text_field(report, node, "startNode") is not None
     return normalised_reference(node) if is_named and isinstance(node, ScalarNode) else None

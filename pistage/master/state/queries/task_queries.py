@@ -76,7 +76,8 @@ async def tasks_to_explain(snapshot: Snapshot, run_id: str) -> list[Row]:
 
 
 # `is_held` marks a task whose check for a reusable result is due, but whose run waits for its concurrency group.
-# It is unrelated to a `hold` for debugging. `legs_open` counts the unfinished jobs of a matrix.
+# It is unrelated to a `hold` for debugging. `reuse_state` tracks that check: "waiting", "due", then "hit" or "miss".
+# `legs_open` counts the unfinished jobs of a matrix.
 _TO_EXPLAIN = f"""
 SELECT run_id, position, name, state, reason, needs, queue_timeout_ms, kept_from, reuse_state, ready_at, leg_of,
   unplaced_at, reuse_state IS 'due' AND (SELECT {IS_HELD} FROM run WHERE id = task.run_id) AS is_held,

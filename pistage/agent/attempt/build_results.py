@@ -4,6 +4,12 @@ The private engine is the attempt's own Docker engine, in which its `build` step
 images through the gateway, which is a registry that the agent serves. The gateway's `store` connects to the runtime
 that runs the other steps: `store.adopt` gives that runtime a built image whose blobs are on the agent.
 
+`images` manages the built images:
+
+- `images.store` saves a newly built image, on the masters or else on the agent.
+- `images.open` looks up an image on the masters, and `images.fetch` puts its blobs on the agent's disk.
+- `images.owner` is a hash of the project and of whether the run is trusted. It is part of each built image's name.
+
 A `key` identifies one execution of a step's command within the attempt.
 """
 
@@ -86,8 +92,10 @@ class BuildResults:
                             await self.images.fetch(name)
                             await store.adopt(name)
                 except (RegistryError, OSError) as error:
+                    # A TimeoutError is an OSError without a message.
                     why = str(error) or "it took longer than the agent's pull_timeout"
-                    raise failed_pull(name, why, None, is_shortage=isinstance(error, OSError)) from None
+                    # A shortage, such as a full disk, is this machine's problem, so another agent may succeed.
+                    raise failed_pull(name, why, auth=None, is_shortage=isinstance(error, OSError)) from None
 
     def connect(self, gateway: AttemptGateway) -> None:
         """Serve the private engine through `gateway`, which must not be running yet."""
@@ -134,10 +142,13 @@ class BuildResults:
         sets_own_timestamps = "SOURCE_DATE_EPOCH" in options.args
         if re.fullmatch(DIGEST, digest) and not sets_own_timestamps:
             read = pushes.blobs.read if options.pushes else self.images.blobs.read
+            # Compare the image with the last one from the same layer cache. If only their digests differ, this returns
+            # the earlier image's manifests and configuration. Otherwise the new image becomes the cache's last one.
             earlier_documents = await self._layers.settle_digest(step, digest, read)
-            if earlier_documents:  # the image is the same as the earlier one
+            if earlier_documents:
                 await self._keep_earlier_digest(key, earlier_documents, options, self._gateway)
-        return str(self._entry.read(_KEPT + key) or "")
+        kept_digest = self._entry.read(_KEPT + key)  # present only if `_keep_earlier_digest` has written it
+        return str(kept_digest or "")
 
     async def store_image(self, step: Step, options: BuildOptions) -> None:
         """Store the image of a successful build, or upload it to its registries if the build pushes."""
@@ -146,18 +157,23 @@ class BuildResults:
         await self._gateway.push(options)  # uploads nothing unless the build pushes
         if options.pushes:
             return
-        store = self._gateway.store
-        is_tagged = store.settings.keep_build_tags and self._assign.is_trusted
+        runtime_store = self._gateway.store
+        # With `keep_build_tags`, the agent's runtime gets the image under the build's tags, as after `docker build`.
+        is_tagged = runtime_store.settings.keep_build_tags and self._assign.is_trusted
         name = await self._variable(step, "BUILD_IMAGE")
         await self.images.store(name, is_tagged=is_tagged)
-        # An image that the masters do not keep "stays on the agent", where later runs with the same owner can use it.
+        # Unless the assignment has the masters store images, they may stay on the agent for runs with the same owner.
         runtime_needs_image = is_tagged or self.images.stays_on_agent
-        if runtime_needs_image and not store.own.tags.source.is_remote:  # a remote runtime stores no images here
-            await self.images.fetch(name)
-            try:
-                await store.adopt(name, options.tags if is_tagged else ())
-            except (RegistryError, OSError) as problem:
-                self._warn(f"the agent's runtime did not get the built image: {problem}")
+        if not runtime_needs_image:
+            return
+        other_machines_store_images = runtime_store.own.tags.source.is_remote  # as the nodes of Kubernetes do
+        if other_machines_store_images:
+            return
+        await self.images.fetch(name)
+        try:
+            await runtime_store.adopt(name, options.tags if is_tagged else ())
+        except (RegistryError, OSError) as problem:
+            self._warn(f"the agent's runtime did not get the built image: {problem}")
 
     async def _copy_from_engine(self, step: Step, gateway: AttemptGateway) -> None:
         """Make the private engine send the image that `step` has built to the agent."""

@@ -37,11 +37,15 @@ _WITHIN_S: Final = 60.0  # time limit for reading all reports, which delays the 
 
 
 class _Reader(Protocol):
+    """A parser of one report file."""
+
     def feed(self, data: bytes) -> None: ...
     def close(self) -> None: ...
 
 
 class _Reports(Protocol):
+    """The combined data of all test reports, or of all coverage reports. `reader` returns a parser that adds a file."""
+
     is_incomplete: bool
 
     def reader(self, path: str = "", written_ns: int = 0) -> _Reader: ...
@@ -50,8 +54,14 @@ class _Reports(Protocol):
 class ReportFiles:
     """Reads the report files of one attempt. Problems with them are warnings, unless `strict` is set.
 
-    A contradiction is evidence against a successful exit code: failed tests, test files without results, or reports
-    that came from a cache. A share is the set of test files that one job of a task with `split` runs.
+    There are two kinds of problems:
+
+    - A "note" is a message about reading the reports, for example that one is missing or malformed.
+    - A "contradiction" is evidence against a successful exit code: failed tests, test files without results, or reports
+      that came from a cache. Such reports are not read, because no step of this attempt has written them.
+
+    A "share" is the set of test files that one job of a task with `split` runs. Its `collector` measures how long each
+    file took, and `of_share` holds the report that is made from those timings. `remarks` receives the warnings.
     """
 
     def __init__(
@@ -65,7 +75,7 @@ class ReportFiles:
         self.of_share: ShareReport | None = None  # set by `summary` for a job with `split`
         self.contradictions: dict[str, Contradiction] = {}  # set by `summary` after a success
         self._cached: set[str] = set()  # reports that came from a cache
-        self._missing_reasons: list[str] = []  # why test reports are missing
+        self._missing_reasons: list[str] = []  # why test reports are incomplete, and then a hint; for `checked`
 
     def checked(self, result: Result) -> Result:
         """Return `result`, or a failure if `strict` reports do not support its success. Call this after `summary`."""
@@ -78,8 +88,8 @@ class ReportFiles:
     async def summary(self, result: Result, masks: Masks | None = None) -> str:
         """Return the annotations of the steps and a summary of their test and coverage reports, as JSON.
 
-        Return "" if there are none, or if the attempt was cancelled or lost. Pass `masks` to mask secrets in the
-        summary. `Runner` omits that argument, because `Runner` masks secrets in all events before sending them.
+        Return "" if there are none, or if the attempt was cancelled or lost. `masks` hides secrets in the summary. The
+        agent's own call omits it, because the agent masks secrets in all events before sending them.
         """
         has_begun = any(isinstance(event, StepStarted) for event in self._entry.events)
         if not has_begun or result.state in {State.CANCELLED, State.LOST}:
@@ -99,14 +109,14 @@ class ReportFiles:
         coverage = CoverageReport()
         notes = await self._read_declared(tests, coverage)  # messages about problems, such as a missing report
         self._missing_reasons = [*notes, _NEEDS_RESULTS] if tests.is_incomplete and notes else []
-        await asyncio.to_thread(tests.merge_reruns)
+        await asyncio.to_thread(tests.merge_reruns)  # a test counts once, even if a second report repeats it
         notes += await self._merge_sources(coverage)
         found = self._contradictions_in(tests, timings, is_strict=self._declared.is_strict)
         notes += self._record_contradictions(found, result)
         # The user gets a warning for each note and each contradiction. With `strict`, `checked` puts the contradictions
         # into the result's reason instead.
-        warnings = {} if self._declared.is_strict else self.contradictions
-        for note in (*starmap(contradiction_text, warnings.items()), *notes):
+        tolerated_contradictions = {} if self._declared.is_strict else self.contradictions
+        for note in (*starmap(contradiction_text, tolerated_contradictions.items()), *notes):
             self._warnings.add(note)
         if self._share and timings:
             self.of_share = await self._share.report(timings, result) if self._declared.junit else None
@@ -115,7 +125,9 @@ class ReportFiles:
         # Make the source file of each failed test relative to the workspace.
         tests.failures = await locate_failures(tests.failures, task, self._executor, self._warnings.add)
         share = timings.share if timings else None
-        return await asyncio.to_thread(summary_of, tests, coverage, notes, share, contradictions=warnings)
+        return await asyncio.to_thread(
+            summary_of, tests, coverage, notes, share, contradictions=tolerated_contradictions
+        )
 
     def _record_contradictions(self, found: dict[str, Contradiction], result: Result) -> list[str]:
         """Store `found` as `contradictions` if the attempt has succeeded. Return any notes for the user.
@@ -197,11 +209,13 @@ class ReportFiles:
     def _contradictions_in(
         self, tests: JUnitResults, timings: ShareTimings | None, *, is_strict: bool
     ) -> dict[str, Contradiction]:
-        expects_results = tests.count or tests.is_incomplete  # false if the task has no test reports
-        silent_files = timings.files_without_results(is_strict=is_strict) if timings and expects_results else []
+        """Return the evidence against a success, by its code. `timings` is None for a task without `split`."""
+        # Declared test reports either contain tests or are marked as incomplete.
+        has_test_reports = tests.count or tests.is_incomplete
+        without_results = timings.files_without_results(is_strict=is_strict) if timings and has_test_reports else []
         found = {
             ContradictionCode.FAILED_TESTS: contradiction_of([one.name for one in tests.failures], tests.failed),
-            ContradictionCode.FILES_WITHOUT_RESULTS: contradiction_of(silent_files),
+            ContradictionCode.FILES_WITHOUT_RESULTS: contradiction_of(without_results),
             ContradictionCode.CACHED_REPORTS: contradiction_of(sorted(map(display_path, self._cached))),
         }
         return {code: one for code, one in found.items() if one["count"]}
@@ -224,7 +238,7 @@ async def _parse(tree: FileTree, files: Sequence[BundleEntry], reports: _Reports
     try:
         for file in kept:
             reader = reports.reader(file.path, file.mtime_ns)
-            cleaner = ReportCleaner()
+            cleaner = ReportCleaner()  # sanitizes XML before the parser sees it
             problem = ""
             for _ in _chunk_lengths(file.size):
                 data = bytes(await anext(contents))

@@ -1,11 +1,14 @@
 """Decides which content is sent for each file of a repository, and stages the files so that the listing describes it.
 
 A remote run sends the user's working tree to an agent, which recreates both the files and their Git repository.
-A file is normally sent as it is on disk. In three cases, the version that Git has staged is sent instead:
+The files are staged in a temporary copy of Git's index, so the user's index does not change.
 
-- The file has a clean filter, which may encrypt it. `git push` would not reveal the content on disk either.
+A file is normally sent as it is on disk. In these cases, it is sent as Git checks it out from that index instead:
+
+- The file is managed by LFS. It is sent as its pointer, and its real content is sent separately if a task wants it.
+- Another clean filter changes the file, and may encrypt it. `git push` would not reveal the content on disk either.
 - The file is "overlooked": it has the flag assume-unchanged or skip-worktree. `git push` would not reveal its edits.
-- The file has the attribute `eol=crlf`, but an editor may have saved it with LF.
+- The file has the attribute `eol=crlf`. It is sent with CRLF, as in a clone, even if an editor has saved it with LF.
 
 A listing maps each path to a row of the form `MODE TYPE OBJECT_ID`. A scan compares each file with its staged blob, and
 gives a `BlobMatch`:
@@ -14,8 +17,8 @@ gives a `BlobMatch`:
 - `CONVERTED`: the blob is the file's LFS pointer, or has LF where the file has the CRLF that `eol=crlf` asks for.
 - `UNKNOWN`: a filter other than LFS has produced the blob, or the file has changed since it was staged.
 
-Most files are `EQUAL`, so staging computes only object ids at first. Git then stores only the other blobs, which must
-be sent in a pack.
+Storing blobs is slow, and the agent rebuilds those of `EQUAL` files anyway. Staging therefore computes only object ids.
+Afterwards, Git stores just the blobs that are needed for a checkout, or that must be sent in a Git pack.
 """
 
 from __future__ import annotations
@@ -54,6 +57,11 @@ class UnreadFiles(Frozen):
 async def find_files(
     repository: LocalRepository, listed: TreeListing, entries: Mapping[str, WorkingFile], *, has_lfs: bool
 ) -> UnreadFiles:
+    """Collect the sizes, filters and flags of files without reading them.
+
+    `entries` has the paths to send, as they are on disk. `listed` has their modes and flags in the user's index.
+    `has_lfs` means that a task wants the real contents of LFS files.
+    """
     regular = [path for path, one in entries.items() if one.mode not in _SPECIAL]
     filters = await repository.filters_of(regular)
     wanted = [path for path in regular if has_lfs or filters.get(path) != _LFS]
@@ -62,6 +70,7 @@ async def find_files(
         entries=entries,
         sizes=await run_in_thread(_sizes, repository.top, wanted),
         filters=filters,
+        # A path that is a regular file on disk may still be a link or a submodule in the index.
         overlooked=frozenset(path for path in flagged if listed.modes[path] not in _SPECIAL),
     )
 
@@ -87,6 +96,7 @@ class StagedFiles:
         """Stage and read the files. `head` is the listing of HEAD, and `scratch` is a temporary directory."""
         found = self._found
         top = self._repository.top
+        # Git does not read the files in `unread` from disk, so they keep the blobs that the user's index has for them.
         await self._repository.stage(scratch, listed, found.entries.keys(), unread=found.overlooked, writes_blobs=False)
         await self._list()
         await self._refuse_invalid_names()
@@ -136,10 +146,11 @@ class StagedFiles:
         return blobs | trees
 
     def converted(self) -> list[bytes]:
-        """Return the ids of the staged blobs that differ from their files."""
+        """Return the ids of the staged blobs that the agent cannot rebuild: those that are `CONVERTED` or `UNKNOWN`."""
         return sorted(id_in(self._row(path)) for path, one in self.files.items() if one.match is not BlobMatch.EQUAL)
 
     async def _list(self) -> None:
+        """Set `listing` from the temporary index."""
         rows = parse_listing(await self._repository.git("ls-files", "-z", "--stage"))
         listing: Listing = {}
         for path, row in rows.items():
@@ -177,13 +188,13 @@ class StagedFiles:
         again = await run_in_thread(self._scan, self._repository.top, sizes)
         for path, one in again.items():
             # A file without a filter must match the blob that was just made from it, unless it was edited meanwhile.
-            # An edited file keeps its first scan.
+            # An edited file keeps its first scan, so that the upload detects the edit by the checksum.
             was_edited = one.match is BlobMatch.UNKNOWN and path not in self._found.filters
             if not was_edited:
                 self.files[path] = one
 
     async def _use_staged_versions(self, copies: Path) -> None:
-        """Handle the files whose staged version is sent: write it into the directory `copies`, and scan it there."""
+        """Check out the files whose staged version is sent into `copies`, without filters, and point `files` there."""
         found = self._found
         replaced = {path for path in {*found.filters, *found.overlooked} if self._is_replaced(path)}
         replaced |= self._with_crlf & self.files.keys()
@@ -193,6 +204,7 @@ class StagedFiles:
             self.files |= await run_in_thread(self._scan, copies, sizes)
 
     def _scan(self, directory: Path, sizes: Mapping[str, int]) -> dict[str, ScannedFile]:
+        """Compare each file in `sizes`, as it is below `directory`, with its staged blob."""
         top = str(directory)
         return {
             path: scan_file(
@@ -220,17 +232,23 @@ class StagedFiles:
         is_committed = head.get(os.fsencode(path)) == self._row(path)
         if match is not BlobMatch.UNKNOWN:  # the staged id is right, and Git has that blob if HEAD has it
             return is_committed
-        # The file cannot be compared with its blob. Trust the committed blob if the file was not read, or has a filter
-        # other than LFS: running that filter again is slow, and an encrypting filter may give another result.
+        return is_committed and self._cannot_be_compared(path)
+
+    def _cannot_be_compared(self, path: str) -> bool:
+        """Return whether a file is `UNKNOWN` for a reason other than an edit, so that its committed blob is trusted."""
+        is_unwanted_lfs_file = path not in self.files  # no task wants its content, so it was not scanned
+        # Running such a filter again is slow, and an encrypting filter may give another result.
         has_other_filter = self._found.filters.get(path) not in {None, _LFS}
-        is_opaque = path not in self.files or has_other_filter
-        return is_committed and is_opaque
+        return is_unwanted_lfs_file or has_other_filter
 
     def _is_lfs_content(self, path: str, file: ScannedFile) -> bool:
         return file.match is BlobMatch.CONVERTED and self._found.filters.get(path) == _LFS
 
     def _is_replaced(self, path: str) -> bool:
-        """Return whether the staged version of a filtered or overlooked file is sent instead of the one on disk."""
+        """Return whether the staged version of a filtered or overlooked file is sent instead of the one on disk.
+
+        That is so for an LFS file, and for any file that does not match its blob.
+        """
         return path in self.lfs or self._match(path) is BlobMatch.UNKNOWN
 
     def _checked_target(self, path: str, written: bytes) -> bytes:
@@ -246,6 +264,7 @@ class StagedFiles:
         raise self._changed(path)
 
     def _row(self, path: str) -> bytes:
+        """Return a path's row in `listing`. Raise TreeChangedError if it has none, since the file has disappeared."""
         if (row := self.listing.get(os.fsencode(path))) is None:
             raise self._changed(path)
         return row

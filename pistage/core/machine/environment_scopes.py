@@ -1,12 +1,18 @@
 """Determines which environment a name refers to, since each repository of a project can have its own `production`.
 
 An environment is identified by its project, name and scope. The scope is the name of the repository that owns the
-environment, `SHARED` if the whole project shares it, or `SUBMITTED` if no repository has used it yet. A name is either
-shared, or used by any number of repositories for their own environments.
+environment, or `SHARED` if the whole project shares it. It is `SUBMITTED` if no repository has used the environment
+yet, at most pipeline files that were submitted directly. A name is either shared, or used by any number of repositories
+for their own environments.
 
 An "orphan" is an environment whose scope names no existing repository, for example after the repository was renamed.
-Environments in the scopes `SHARED` and `SUBMITTED` count as orphans too.
-An environment's "rule" restricts which repositories and branches may deploy to it.
+`SHARED` and `SUBMITTED` name no repository either, so their environments count as orphans too. However, a deployment
+never adopts a shared environment, because it simply uses it.
+
+An environment's "rule" restricts which repositories and branches may deploy to it. A rule without repositories counts
+as no rule.
+
+`is_scoped` and `has_pauses` only check the masters' version. They say nothing about any one environment.
 """
 
 from __future__ import annotations
@@ -43,14 +49,15 @@ JOIN environment ON {OF_DEPLOYMENT} WHERE task.run_id = ? AND task.position = ?
 #: Selects the scopes in which a project has an environment with a given name.
 SCOPES: Final = "SELECT scope FROM environment WHERE project = ? AND name = ? ORDER BY scope"
 # Selects the most recently changed orphan with the name ?2 in the project ?1. `fence` is the log index of its last
-# change. `home_id` is the repository of its last "protected" deployment, or NULL if it has had none. In an environment
-# without a rule, a deployment is protected if it comes from a default branch.
+# change. `home_id` is the repository of its last "protected" deployment, or NULL if it has had none. A deployment is
+# protected if the environment has a rule, or if the deployment comes from a default branch.
 _ORPHAN: Final = """
 SELECT scope, rule, home_id FROM environment WHERE project = ?1 AND name = ?2
 AND NOT EXISTS (SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = scope)
 ORDER BY fence DESC, scope LIMIT 1
 """
 _TARGET: Final = "SELECT project, environment, scope, repository FROM deployment WHERE run_id = ? AND position = ?"
+# Selects the deployments to a name that still wait for their task to be ready, for the environment, or for approvals.
 _UNSTARTED: Final = """
 SELECT run_id, position FROM deployment WHERE project = ? AND environment = ?
 AND state IN ('planned', 'due', 'confirming', 'asking', 'queued') ORDER BY id
@@ -86,19 +93,24 @@ def find(db: sqlite3.Connection, project: str, name: str, repository: str = "") 
 def assign(tx: Transaction, task_id: tuple[str, int], *, may_adopt: bool = False) -> None:
     """Point a deployment that has not started at the environment which its repository uses for the name in `deploys`.
 
-    If `_preferred_scope` finds no existing environment, an orphan with that name is used, so that its history and rule
-    still apply after a repository was renamed. With `may_adopt`, the repository also becomes the orphan's owner, unless
-    the orphan has a rule or a default branch has deployed to it.
+    The first of these is used:
+
+    1. The existing environment that `_preferred_scope` finds.
+    2. An orphan with that name, so that its history and rule still apply after a repository was renamed.
+    3. A new environment.
+
+    Set `may_adopt` when the deployment's task has become ready. The repository then also becomes the owner of an
+    unclaimed orphan. If the orphan has a rule or has had a protected deployment, its scope stays unchanged.
     """
     if not is_scoped(tx.db):
         return
     project, name, current_scope, repository = tx.db.execute(_TARGET, task_id).fetchone()
     scopes = _scopes(tx.db, project, name)
     scope = _preferred_scope(repository, current_scope, scopes)
-    orphan = None if scope in scopes else tx.db.execute(_ORPHAN, (project, name)).fetchone()
-    if orphan is not None:
-        orphan_scope, rule, home = orphan
-        if may_adopt and home is None and not codec.from_json(EnvironmentRule, rule).repositories:
+    is_new_environment = scope not in scopes
+    if is_new_environment and (orphan := tx.db.execute(_ORPHAN, (project, name)).fetchone()):
+        orphan_scope, rule_json, home_id = orphan
+        if may_adopt and _is_unclaimed(rule_json, home_id):
             _move(tx, EnvironmentKey(project, name, orphan_scope), scope, is_new_owner=True)
         else:
             scope = orphan_scope
@@ -143,6 +155,11 @@ def prepare_for_rule(
     return own
 
 
+def _is_unclaimed(rule_json: str, home_id: str | None) -> bool:
+    """Return whether an orphan has neither had a protected deployment nor has a rule."""
+    return home_id is None and not codec.from_json(EnvironmentRule, rule_json).repositories
+
+
 def _preferred_scope(repository: str | None, current_scope: str, scopes: Sequence[str]) -> str:
     """Choose the scope for a deployment from `repository`, among the `scopes` in which its environment exists.
 
@@ -168,7 +185,7 @@ def _scope_to_share(name: str, scopes: Sequence[str], repositories: Sequence[str
 
 
 def _take_over(tx: Transaction, key: EnvironmentKey, *, source: str) -> None:
-    """Turn the environment with the same name in the scope `source` into the environment `key`."""
+    """Move the environment with the same name from the scope `source` to the scope of `key`, unless they are equal."""
     if source != key.scope:
         is_new_owner = SHARED not in {source, key.scope}  # starting or ending to share it is no change of owner
         _move(tx, key._replace(scope=source), key.scope, is_new_owner=is_new_owner)

@@ -1,14 +1,15 @@
 """Offboards users: stops or transfers the triggers, credentials and other objects of a user who loses a role.
 
-Stopping a trigger or notification channel needs no change to the state, because the creator's role is checked whenever
-the object is used.
+A "dependent" is an object that works only while its owner has a role, such as a repository, schedule, token or run.
+Most dependents stop by themselves, because the role is checked whenever they are used. `_end` does what remains.
 
-A "dependent" is such an object. The "leaver" is the user who loses the role, and the "heir" is the successor who takes
-over the leaver's dependents. A role "lapses" when the user's groups expire, as opposed to an admin lowering it, which
-is a "demotion". Where a project is expected, "" stands for the whole cluster.
+The "leaver" is the user who loses the role, and the "heir" is the successor who takes over the leaver's dependents. A
+role "lapses" when the user's groups expire, as opposed to an admin lowering it, which is a "demotion". Where a project
+is expected, "" stands for the whole cluster.
 
-Some repositories and their runs are "kept": they continue to work when their owner's role merely lapses, but not after
-a demotion. See `organizations.kept_ids`.
+A repository that belongs to an organization at its Git provider is "kept", and so are its runs. For example, if Ada
+added `acme/shop` and her role lapses, it continues to work, because `acme` and not Ada decides who can push to it. A
+demotion does stop it: after `note_demotion`, Ada's repositories in that project no longer count as kept.
 
 The column `known_by` lists the users, other than the owner, who have seen an object's credential. The object depends on
 the roles of all these "credential holders". `tx.decide` adds an audit log entry for a change that no user requested.
@@ -55,16 +56,16 @@ def apply_with_offboarding(
     _refuse_for_leaver(tx, command)
     if isinstance(command, c.RaiseVersion):
         _prepare_version(tx, command.command_version)
-    before = _accounts_changed_by(tx, command)
-    if not before or command_version(tx.db) < versions.OFFBOARDING_SINCE:
+    leavers = _accounts_changed_by(tx, command)
+    if not leavers or command_version(tx.db) < versions.OFFBOARDING_SINCE:
         return carry_out(tx, command)
     # Read each user's dependents before the command changes anything, to compare them with the roles afterwards.
-    dependents = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in before}
-    kept = {one.name: organizations.kept_ids(tx.db, one.name) for one in before}
+    dependents = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in leavers}
+    kept = {one.name: organizations.kept_ids(tx.db, one.name) for one in leavers}
     value = carry_out(tx, command)
     heir = command.heir if isinstance(command, c.RemoveUser | c.RemoveMember) else ""  # "" if there is no successor
     all_lost: list[Dependent] = []
-    for account in before:
+    for account in leavers:
         all_lost += _offboard(tx, command, account, dependents[account.name], kept_before=kept[account.name], heir=heir)
     extra: dict[str, object] = {}
     if all_lost or heir:
@@ -75,7 +76,8 @@ def apply_with_offboarding(
 def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
     """Format the objects that are affected when a user loses a role, such as schedules and webhooks, for the audit log.
 
-    Each item of `lost` holds the fields of a `Dependent`.
+    Each item of `lost` holds the fields of a `Dependent`. The result is a string; its wider type is that of any detail
+    of an audit log entry.
     """
     titles = []
     for fields in lost:
@@ -102,6 +104,7 @@ def _offboard(
         for project in _demoted_in(command, after, found):
             organizations.note_demotion(tx.db, before.name, project)
     kept_after = organizations.kept_ids(tx.db, before.name)
+    # A dependent is lost if this command leaves it without the role that it needs, and it is not kept.
     lost = owners.stopped_dependents(found, before, after, kept_before=kept_before, kept_after=kept_after)
     if heir:
         _refuse_unfit_heir(tx, heir, before.name, lost)
@@ -122,10 +125,10 @@ def _stop_or_hand_over(tx: Transaction, lost: list[Dependent], heir: str, reason
 
 def _prepare_version(tx: Transaction, version: int) -> None:
     """Migrate the state when the cluster is upgraded to a command version that has new offboarding rules."""
-    before = command_version(tx.db)
-    if before < versions.OFFBOARDING_SINCE <= version:
+    old_version = command_version(tx.db)
+    if old_version < versions.OFFBOARDING_SINCE <= version:
         _revoke_left_behind(tx)
-    if before < versions.ORGANIZATIONS_SINCE <= version:
+    if old_version < versions.ORGANIZATIONS_SINCE <= version:
         _keep_repositories_stopped(tx)
 
 
@@ -156,8 +159,8 @@ def _demoted_in(command: c.Command, after: Account, found: Iterable[Sequence[Any
     The role before the command does not matter. Even if it had already lapsed, a kept repository still works, and the
     demotion must stop it.
 
-    Nor does it matter whether a repository is kept now. It may become kept later, when its organization is confirmed,
-    and that must not make it work again.
+    Nor does it matter whether a repository is kept now. The Git provider may later confirm that it belongs to an
+    organization, and that must not make it work again.
     """
     repositories = [one for one in map(Dependent.of, found) if one.kind is DependentKind.REPOSITORY]
     projects = {one.project for one in repositories if not one.is_allowed_to(after)}
@@ -179,8 +182,8 @@ def _note_lapse(tx: Transaction, before: Account, after: Account, lost: list[Dep
 def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
     """Raise PistageError `forbidden` if a command's sender has lost the required role since sending it.
 
-    A retry is also rejected if the user who submitted the original run may no longer start runs. Only an editor may
-    retry such a run.
+    A retry has a second check. If the user who submitted the original pipeline file may no longer start runs, the
+    sender of the retry must be an editor.
     """
     match command:
         case c.SubmitRun() | c.SubmitRuns():
@@ -194,7 +197,7 @@ def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
             is_refused = _lacks(tx, command.owner, command.project, Role.ADMIN)
         case c.MakeLoginLink() if command.inviter:
             sender = command.inviter
-            is_refused = _lacks(tx, command.inviter, "", Role.ADMIN)
+            is_refused = _lacks(tx, command.inviter, project="", role=Role.ADMIN)
         case c.RetryRun() if run := tx.db.execute(_RETRIED, (command.retry_of,)).fetchone():
             project, owner, known_by, is_submitted = run
             if is_submitted:
@@ -259,6 +262,7 @@ def _refuse_unfit_heir(tx: Transaction, heir: str, leaver: str, lost: list[Depen
 
 
 def _end(tx: Transaction, one: Dependent, reason: str) -> None:
+    """Cancel a run, revoke a token, or drop a channel's pending notifications. Other dependents stop by themselves."""
     if one.kind is DependentKind.RUN:  # skip cleanup steps, which are also the user's code
         cancellation.cancel(tx, c.CancelRun(run_id=one.id, owner="cluster", reason=reason, is_final=True))
     elif one.kind is DependentKind.TOKEN:
@@ -268,12 +272,13 @@ def _end(tx: Transaction, one: Dependent, reason: str) -> None:
 
 
 def _hand_over(tx: Transaction, one: Dependent, heir: str, reason: str) -> None:
-    """Transfer a repository, schedule or `after` rule to `heir`. Stop any other dependent, except for a run.
+    """Do the state machine's part of transferring a dependent to `heir`. There are three cases:
 
-    Only those three kinds are safe to transfer as they are, because the leaver knows no credential of them.
+    - A repository, schedule or `after` rule gets its new owner here. The leaver knows no credential of it.
+    - A run just continues, because the trigger that created it is transferred.
+    - Any other dependent has a credential that the leaver knows. It is stopped until the leader creates a new one.
     """
     if one.kind in takeovers.KINDS:
         takeovers.hand_over(tx, one.kind, one.project, one.name, heir)
-    elif one.kind is not DependentKind.RUN:  # a run continues, because the trigger that created it is transferred
-        # The object is stopped; it works again only with a new credential, which the leader creates.
+    elif one.kind is not DependentKind.RUN:
         _end(tx, one, reason)

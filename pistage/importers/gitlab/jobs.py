@@ -7,9 +7,19 @@ A `NotConvertedError` within `conversion.attempt` becomes a `todo` in the task. 
 `conversion.drop` tell the user of a difference, and `conversion.spend` charges estimated work to the import's budget.
 
 `job.variables.written` has the variables' unexpanded text from the file. `job.variables.given` has a Pistage expression
-for each variable whose value the run decides, such as an input, and takes precedence.
+for each variable whose value the run decides, such as an input, and takes precedence. `matrix` and `free` name the
+matrix variables and the free-text inputs. The methods of `job.variables` are:
 
-A rule's conditions are the source text of Pistage expressions, so "true" means always and "false" means never.
+- `template(text)` converts a string with `$NAME` references to a Pistage template.
+- `constant(text)` expands the references, or returns None unless the file defines all of them.
+- `overridden(more)` returns a copy with more variables on top.
+
+A rule's conditions are the source text of Pistage expressions, so "true" means always and "false" means never. Its
+"outcome" is its `when`, `allow_failure` and `variables`. For example, a job that runs automatically on `main` and
+manually elsewhere has two outcomes, and becomes two tasks.
+
+`as_mapping(node, *keys)` rejects any key but `keys`, if some are given, and treats None as an empty mapping. A key
+that is set to None in a draft is left out of the generated file.
 """
 
 from __future__ import annotations
@@ -92,7 +102,8 @@ class GitLabJob(Mutable):
 def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bool) -> list[GitLabJob]:
     """Read a job as far as other jobs depend on it, and return it once for each outcome of its rules.
 
-    Set `has_merges` if merge requests trigger the pipeline but run only the jobs that opt in.
+    Set `has_merges` if merge requests trigger the pipeline and the file has no `workflow` rules. GitLab then runs a job
+    for a merge request only if the job's own `rules` or `only` say so.
     """
     conversion = variables.conversion
     job = GitLabJob(origin=name, name=name, node=as_mapping(None), variables=variables)
@@ -110,6 +121,15 @@ def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bo
             rules = _read_rules(job, has_merges=has_merges)
         with conversion.attempt(job.task, node, "dotenv"):
             _set_outputs(job)
+    if not rules:
+        return [job]
+    return _job_for_each_rule(job, rules)
+
+
+def _job_for_each_rule(job: GitLabJob, rules: list[JobRule]) -> list[GitLabJob]:
+    """Copy `job` for each outcome of its rules, and give each copy its own name and its rule's settings."""
+    conversion = job.variables.conversion
+    name = job.origin
     jobs = [replace(job, task=deepcopy(job.task), exports={}, rule=rule) for rule in rules]
     for number, (one, rule) in enumerate(zip(jobs, rules, strict=True)):
         if number > 0:  # the first task keeps the job's name, and the others get a suffix
@@ -117,7 +137,7 @@ def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bo
             one.variables = one.variables.overridden({"CI_JOB_NAME": name})
         with conversion.attempt(one.task, job.node, "rules" if job.node.get("rules") else "when"):
             _set_rule(one, rule)
-    return jobs or [job]
+    return jobs
 
 
 def convert_job(job: GitLabJob) -> None:
@@ -139,7 +159,7 @@ def convert_job(job: GitLabJob) -> None:
         "services": partial(_add_services, job),
         "script": partial(_add_script, job),
         "after_script": lambda script: _add_step(
-            job, "after_script", [], as_texts(script), when="always", may_fail=True
+            job, "after_script", before=[], lines=as_texts(script), when="always", may_fail=True
         ),
         "cache": partial(_set_cache, job),
         "artifacts": partial(_set_artifacts, job),
@@ -169,8 +189,8 @@ def _read_rules(job: GitLabJob, *, has_merges: bool) -> list[JobRule]:
     if rules_node and as_items(rules_node):
         default_when = as_text(job.node.get("when")) or "on_success"
         return rules_of(rules_node, job.variables, usual=default_when)
-    # Unless `has_workflow` is set, a job without `only` gets a condition that excludes merge requests. That condition
-    # is needed only if they trigger the pipeline and jobs must opt in to them.
+    # With `has_merges`, a job without `only` needs a condition that excludes merge requests. `has_workflow=True` omits
+    # that condition.
     return [refs_rule_of(job.node, job.variables, has_workflow=not has_merges)]
 
 
@@ -217,6 +237,7 @@ def _set_stage_and_variables(job: GitLabJob, root: MapNode) -> None:
     job.stage = stages.index(stage)
     variables.conversion.spend(len(variables.written) + len(stages))
     inherited = {name: text for name, text in variables.written.items() if _inherits(node, "variables", name)}
+    # GitLab predefines the registry's variables, so `inherit` does not apply to them.
     given = {
         name: one for name, one in variables.given.items() if name in OF_REGISTRY or _inherits(node, "variables", name)
     }
@@ -266,7 +287,7 @@ def _may_fail(job: MapNode, rule: JobRule, *, is_manual_job: bool) -> bool:
     allowed = job.get("allow_failure")
     if isinstance(allowed, MapNode):
         raise NotConvertedError("'may_fail' does not support exit codes: test them in the script")
-    if rule.allow_failure:
+    if rule.allow_failure:  # a string, which is "" if the rule has no such key
         return rule.allow_failure == "true"
     return as_boolean(allowed, default=is_manual_job)
 
@@ -393,6 +414,7 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
     conversion = job.variables.conversion
     exports = list(job.exports.values())
     commands = [line.rstrip("\n") for line in (*exports, *before, *lines)]
+    # Estimate the work of analyzing the script from its length and its number of assignments.
     conversion.spend(sum(len(line) // 10 + 20 * line.count("=") for line in commands))
     step: Draft = {"name": name, **keys}
     job.task.setdefault("steps", []).append(step)

@@ -5,7 +5,10 @@ A remote run executes a user's uploaded working tree, and is untrusted. It may n
 run still apply to what remains.
 
 Each skip has a "cause", a `Withheld` value that names the task and what it would have needed, such as a secret. The
-`variants` of a task are its matrix jobs, if they were planned one by one.
+cause `is_whole` unless only some of the task's steps or matrix jobs are skipped.
+
+The `variants` of a task are its matrix jobs, if they were planned one by one. Its `Demand` is what it requires of an
+agent, such as labels.
 """
 
 from __future__ import annotations
@@ -28,9 +31,9 @@ from pistage.core.plans.variants import with_each_task
 from pistage.core.plans.withheld import Withheld, WithheldNeed
 from pistage.value import replace
 
-#: If a task is skipped for one of these causes, the tasks after it are skipped too. They would test a deployment that
-#: has not happened, or use the results of runs that were not awaited.
-_OUTSIDE: Final = frozenset({WithheldNeed.DEPLOYMENT, WithheldNeed.WAIT})
+#: If a task is skipped for one of these causes, the tasks after it are skipped too. They rely on a deployment that has
+#: not happened, as a smoke test does, or on the results of runs that were not awaited.
+_BLOCKING_NEEDS: Final = frozenset({WithheldNeed.DEPLOYMENT, WithheldNeed.WAIT})
 
 
 def for_remote_run(planned: PlanningResult, secrets: Container[str], agents: Sequence[AgentInfo]) -> PlanningResult:
@@ -45,12 +48,13 @@ def for_remote_run(planned: PlanningResult, secrets: Container[str], agents: Seq
     plan = skipper.without_dependents(plan, DataFlow.of(planned.plan))
     skipper.note_pushes(plan)
     withheld = skipper.withheld_in(plan)
-    # A fingerprint records a task's definition and `paths`, so that a later run can skip the task. Keep only those of
-    # tasks that are skipped because they passed in an earlier run (`relies_on`), to show that reason.
+    # A fingerprint records a task's definition and `paths`, so that a later run can skip the task. A remote run offers
+    # none to later runs. It keeps only those that explain its own skips: `relies_on` is set if a task passed earlier.
     kept = tuple(one for one in plan.fingerprints if one.relies_on)
-    plan = replace(plan, tasks=with_needs_past_skipped(plan.tasks), withheld=withheld, fingerprints=kept)
+    tasks = with_needs_past_skipped(plan.tasks)  # if C needs B, B needs A, and B is skipped, C must still wait for A
+    plan = replace(plan, tasks=tasks, withheld=withheld, fingerprints=kept)
     plan = replace(plan, notify=())  # a remote run sends no notifications
-    refuse_skipped_choices(plan)
+    refuse_skipped_choices(plan)  # the choices are the tasks that `--only` selects
     return replace(
         planned,
         plan=replace(plan, must_run_steps=_must_run_steps(planned, withheld)),
@@ -81,7 +85,8 @@ class _Skipper:
             return self._skipped(task, WithheldNeed.DEPLOYMENT, task.deploys)
         if task.wait is not None and task.wait.runs:
             return self._skipped(task, WithheldNeed.WAIT)
-        return self._without_forbidden_steps(with_known_logins(task, self._secrets))
+        task = with_known_logins(task, self._secrets)  # removes the logins of builds whose password is unavailable
+        return self._without_forbidden_steps(task)
 
     def _without_forbidden_steps(self, task: Task) -> Task:
         live = [step for step in task.steps() if step.skip_reason is None]
@@ -147,10 +152,11 @@ class _Skipper:
         """Skip the tasks after a skipped deployment or wait, and those that use the data of any task skipped here."""
         tasks = {task.name: task for task in plan.tasks}
         needs = {task.name: task.needs for task in plan.tasks}
-        outside = [one.task for one in self._causes if one.need in _OUTSIDE]
-        # Maps each task that comes after a skipped deployment or wait to that deployment or wait. `tests_of` finds
-        # the direct and indirect dependents of `name`, and stops at the other tasks in `outside`.
-        after = {test: name for name in outside for test in tests_of(name, needs, outside, plan.callers)}
+        blockers = [one.task for one in self._causes if one.need in _BLOCKING_NEEDS]
+        # Maps each task that comes after a blocker to that blocker. `tests_of` finds the direct and indirect dependents
+        # of a blocker, up to the next blocker. In staging -> smoke -> production -> announce, `smoke` maps to
+        # `staging`, and `announce` to `production`.
+        after = {later: blocker for blocker in blockers for later in tests_of(blocker, needs, blockers, plan.callers)}
         skipped = {one.task for one in self._causes if _is_skipped(tasks[one.task])}
         # Each newly skipped task can have dependents of its own, so repeat until none is found.
         while found := dict(_dependents(flow, after, skipped)):
@@ -170,6 +176,7 @@ class _Skipper:
         # The tasks of a `gang` share volumes and so run on one agent. A skipped task's label constraints must not
         # restrict the choice of that agent.
         constraints = task.constraints if task.gang is None else ()
+        # `late` holds the task's runtime expressions, which a skipped task does not evaluate.
         return replace(task, skip_reason=cause.sentence, late=(), constraints=constraints)
 
 
@@ -191,7 +198,7 @@ def _pushes_a_build(job: Task) -> bool:
     if job.skip_reason is not None:
         return False
     builds = (step.build for step in job.steps() if step.skip_reason is None)
-    return any(build is not None and build.push.text == "true" for build in builds)
+    return any(build is not None and build.push.text == "true" for build in builds)  # `push` is stored as text
 
 
 def _is_skipped(task: Task) -> bool:
@@ -204,14 +211,16 @@ def _must_run_steps(planned: PlanningResult, withheld: Sequence[Withheld]) -> bo
 
     Such a run would otherwise succeed, and hide that nothing was tested.
     """
-    withholds_only_deployments = all(one.need in {WithheldNeed.DEPLOYMENT, WithheldNeed.TASK} for one in withheld)
-    if not withholds_only_deployments:  # `TASK` is the cause for the dependents of a skipped task
+    # Any skipped task may have tested the user's edit, except for deployments and the dependents of skips (`TASK`).
+    may_have_skipped_tests = any(one.need not in {WithheldNeed.DEPLOYMENT, WithheldNeed.TASK} for one in withheld)
+    if may_have_skipped_tests:
         return True
     # If tasks were skipped because the user's edit does not touch their files, there may be nothing to test.
     has_unchanged = planned.has_unchanged_tasks or any(one.relies_on for one in planned.plan.fingerprints)
     if has_unchanged:
         return False
-    # A skip is "external" if the Git context or a missing secret causes it.
+    # Otherwise the run must fail if anything here, the Git context or a missing secret (`has_external_skips`) has
+    # caused a skip.
     return planned.has_external_skips or bool(withheld)
 
 

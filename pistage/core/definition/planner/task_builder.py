@@ -2,7 +2,11 @@
 
 "Late" means evaluated during the run. The renderer returns such a template as a `RuntimeString`. The builder stores it
 as a plain string, and adds a `LateValue` to the task. Its `at` is the id of the step, container, service or conditional
-constraint that the value belongs to, or "" for the task itself.
+constraint that the value belongs to, or "" for the task itself. An `at` of the type `SourcePosition` is something else:
+the place in the pipeline file at which errors are reported.
+
+A "context" is a container in which steps run. A "scope" holds the named values that templates can read. A step gets
+these values as its "parameters", which become environment variables.
 
 A step's `reentry` and `failed` are its scripts from `on`. They run before each retry and after the last failure.
 """
@@ -45,7 +49,7 @@ from pistage.core.plans.shared_parameters import SharedParameters, size_of
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Mutable, field, replace
 
-_STEP_BYTES = 50  # the least that a step adds to the `sparse_size` of a plan, excluding its strings
+_STEP_BYTES = 50  # the least that a step adds to the JSON of a plan, excluding its strings
 _Constraints = tuple[Constraint | RuntimeConstraint, ...]
 _HINT = "pass it in a file"
 _SPLIT = "split the work into several runs"
@@ -172,25 +176,25 @@ class TaskBuilder(Mutable, kw_only=False):
     has_reuse: bool = False
     parameter_names: frozenset[str] | None = None  # from `reuse.parameters`
     has_docker: bool = False  # the task or one of its actions has `docker: true`
-    actions_with_effects: list[str] = field(default_factory=list)  # called actions that declare `effects`
-    todos: list[str] = field(default_factory=list)  # of the task and of the files that it calls
+    actions_with_effects: list[str] = field(default_factory=list)  # they change something outside the task
+    todos: list[str] = field(default_factory=list)  # the `todo` notes of the task and of the files that it calls
     checkout: Checkout | None = None
     retry: Retry = field(default_factory=Retry)  # the default, if the task's settings have no `retry`
     settings: SharedSettings = field(default_factory=SharedSettings)  # the task's own
-    written_keys: frozenset[str] = frozenset()  # in the task and at the top of its file
+    written_keys: frozenset[str] = frozenset()  # the YAML keys that the task and the top level of its file have
     takes_matrix: bool = False  # the matrix comes from the action that is the task's only step
     matrix: tuple[Matrix | None, tuple[LateValue, ...]] = (None, ())  # the matrix and its runtime lists
     contexts: list[Context] = field(default_factory=list)
     services: dict[str, Service] = field(default_factory=dict)
     constraints: dict[Constraint, None] = field(default_factory=dict)
-    shared: SharedParameters = field(default_factory=SharedParameters)
+    shared: SharedParameters = field(default_factory=SharedParameters)  # parameters stored once for all steps
     late: list[LateValue] = field(default_factory=list)
     _approval: Approval | None = None
     _deploys: str | None = None
-    _is_retirement: bool = False
+    _is_retirement: bool = False  # the task has `retires`: it removes the environment `_deploys`
     _steps: int = 0
     # The part of the file's scope that `reuse.parameters` names. It is built only once, so that all steps get the same
-    # object. Steps can share their parameters only if they have the same scope.
+    # object: `shared` recognizes common parameters by identity, and does not compare their contents.
     _inherited: Scope | None = None
     # The label constraints and the `when` conditions of each step whose conditions are evaluated during the run.
     _conditional: list[tuple[_Constraints, tuple[RuntimeString, ...]]] = field(default_factory=list)
@@ -224,13 +228,14 @@ class TaskBuilder(Mutable, kw_only=False):
     def sharing(self, step: Step, around: tuple[Parameter, ...], report: DocumentReport, at: SourcePosition) -> Step:
         """Return `step` without the parameters that all steps of its task share, and store those on the task.
 
-        The plan then holds only one copy of the shared parameters. `around` holds the parameters visible to the step.
+        The plan then holds only one copy of the shared parameters. `around` is the part of the step's parameters that
+        it inherits, and so may share. This also reports arguments and variables that are too long for a process.
         """
         self.budget.arguments.check(step, report, at)
         if not self.budget.may_share:
             return step
         size_before = self.shared.size
-        step = self.shared.kept(step, around)
+        step = self.shared.kept(step, around)  # if `around` is the shared set, the step keeps only its own parameters
         self.budget.bytes -= self.shared.size - size_before
         # The message to the agent gives each step its own copy again. `spread_bytes` is the size of all those copies.
         if self.shared.spread_bytes > limits.PARAMETERS_SPREAD_BYTES_MAX:
@@ -373,7 +378,7 @@ class TaskBuilder(Mutable, kw_only=False):
     def add_environment(
         self, name: str | None, report: DocumentReport, at: SourcePosition, *, is_retirement: bool = False
     ) -> None:
-        """Mark the task being built as a deployment to the environment `name`, or as its retirement.
+        """Mark the task being built as a deployment to the environment `name`, or as its removal ("retirement").
 
         Report an error if it already deploys to another one.
 
@@ -393,7 +398,7 @@ class TaskBuilder(Mutable, kw_only=False):
         """Add the services of a step. Several steps may declare an identical service."""
         for service in services:
             if service.name not in self.services:
-                self._add_service(service, service_step(len(self.services)))
+                self._add_service(service, service_id=service_step(len(self.services)))
             elif self.services[service.name] != service:
                 report.error(
                     at,
@@ -402,10 +407,10 @@ class TaskBuilder(Mutable, kw_only=False):
                     "rename one of them",
                 )
 
-    def _add_service(self, service: Service, at: str) -> None:
+    def _add_service(self, service: Service, service_id: str) -> None:
         if isinstance(service.image, RuntimeString):
-            self.late.append(LateValue(kind=LateKind.IMAGE, at=at, name="", text=service.image.late))
-        self.late += _late_in(LateKind.ENV, at, service.env)
+            self.late.append(LateValue(kind=LateKind.IMAGE, at=service_id, name="", text=service.image.late))
+        self.late += _late_in(LateKind.ENV, service_id, service.env)
         env = {name: str(value) for name, value in service.env.items()}
         self.services[service.name] = replace(service, image=str(service.image), env=env)
 
@@ -425,10 +430,14 @@ def _step_timeouts_s(node: Block | Step) -> float:
         return sum(_step_timeouts_s(child) for child in node.children)
     if node.skip_reason is not None:
         return 0
-    tries = (1 + node.retries) if FailureClass.TIMEOUT in node.retried else 1
-    return tries * (node.timeout_s or 0)
+    is_retried_after_timeout = FailureClass.TIMEOUT in node.retried  # `retried` lists the failures that cause a retry
+    executions_max = (1 + node.retries) if is_retried_after_timeout else 1
+    return executions_max * (node.timeout_s or 0)
 
 
 def _time_limit_s(default_s: float, steps_s: float) -> float:
     """Return a task's default time limit, extended by its steps' timeouts if it would cut them short."""
-    return default_s if steps_s <= default_s else min(default_s + steps_s, float(limits.TASK_TIMEOUT_MAX_S))
+    if steps_s <= default_s:
+        return default_s
+    # `steps_s` covers only the steps that have a timeout, so the default is added for all other work.
+    return min(default_s + steps_s, float(limits.TASK_TIMEOUT_MAX_S))

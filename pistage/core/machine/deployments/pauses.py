@@ -1,10 +1,15 @@
 """Pauses environments, resumes them, and lets single deployments through.
 
-An environment can have one pause of each `PauseKind`: after a freeze, a restore from a backup, a rollback, or a lost
-deployment. A pause holds deployments back. The column `deployment.allowed` lists the kinds that one deployment may
-pass anyway, without a separator, as in "freezerollback".
+A pause holds deployments back. An environment can have one pause of each `PauseKind`:
 
-A restore pauses an environment by setting its column `is_known` to 0, since the backup may not know what is deployed.
+- freeze: an admin has stopped its deployments.
+- restore: the cluster was restored from a backup, which may not know what is deployed. The column `is_known` is 0.
+- rollback: an earlier release was deployed again, and the next automatic deployment must not undo that.
+- lost: a deployment's attempt was lost, for example with its agent, and may still be changing the environment.
+
+The column `deployment.allowed` lists the kinds that one deployment may pass anyway, without a separator, as in
+"freezerollback".
+
 `environment_scopes.has_pauses` tells whether all masters support pauses, not whether anything is paused.
 
 A `place` is an environment's project, name and scope. The scope is usually the repository that owns the environment.
@@ -26,6 +31,7 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.repositories.environments import PauseKind
 from pistage.errors import Code, PistageError
 
+# A deployment is 'planned' until its task is ready. In the `WAITING` states, it lacks only its environment or approval.
 _IS_UNSTARTED: Final = f"(deployment.state IN {WAITING} OR deployment.state = 'planned')"
 #: For each kind of pause, the assignment to the `environment` row that ends it.
 _RESUME: Final = {
@@ -40,41 +46,53 @@ _ALLOW: Final = f"""
 UPDATE deployment SET allowed = replace(allowed, ?4, '') || ?4 WHERE {HERE} AND run_id = ?5 AND {_IS_UNSTARTED}
 """
 # Lets the deployment with the given run id and position pass the pause of a rollback, in two cases:
-# - It is a retirement, which removes the environment.
-# - A person started its run, as a manual run of a repository or as a retry. A submitted pipeline file does not count,
-#   because it may come from a script.
-_ALLOW_BY_HAND: Final = f"""
+# - It is a retirement: a task with `retires`, which removes the environment.
+# - A person, not a service account, has deliberately asked for it (`IS_BY_PERSON`), and its run is a manual run of a
+#   repository or a retry. A submitted pipeline file does not count, because it may come from a script.
+_PASS_ROLLBACK_IF_EXEMPT: Final = f"""
 UPDATE deployment SET allowed = 'rollback' FROM run
 WHERE run.id = run_id AND run_id = ? AND position = ?
-AND (is_retirement OR {IS_BY_PERSON} AND (run.git_event IS 'manual' OR run.retry_of IS NOT NULL))
+AND (is_retirement
+  OR {IS_BY_PERSON} AND (run.git_event IS 'manual' OR run.retry_of IS NOT NULL))
 """
 #: The start of a query for a deployment's place and its run's title, such as "Deploy#12".
 _TITLED: Final = "SELECT deployment.project, environment, deployment.scope, pipeline || '#' || deployment.number"
-# Selects the deployment of the lost attempt with the given id, if the attempt may have changed the environment:
-# - either one of its steps has started,
-# - or the attempt has started and its agent is lost. That agent may have started a step without reporting it.
-# A matrix job belongs to the deployment of its matrix, `leg_of`. The condition on `is_known` omits a deployment that
-# the pause of a restore already holds back.
+_HAS_STARTED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = attempt.id AND step.started_at IS NOT NULL)"
+# A lost agent may have started a step without reporting it.
+_HAS_STARTED_ON_LOST_AGENT: Final = """
+attempt.started_at IS NOT NULL AND EXISTS (SELECT 1 FROM agent WHERE id = attempt.agent_id AND state = 'lost')
+"""
+# Selects the deployment of the lost attempt with the given id, if its environment needs a pause:
+# 1. The joins lead from the attempt to its deployment. A matrix job uses the deployment of its matrix, `leg_of`.
+# 2. No restore pause applies to the deployment: there is none (`is_known`), or the deployment may pass it. Otherwise
+#    that pause already holds it back.
+# 3. The attempt has got far enough to change the environment.
 _LOST: Final = f"""
 {_TITLED} FROM attempt JOIN task USING (run_id, position)
 JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
-JOIN environment ON {OF_DEPLOYMENT} WHERE attempt.id = ? AND (is_known OR instr(allowed, 'restore')) AND (
-  EXISTS (SELECT 1 FROM step WHERE attempt_id = attempt.id AND step.started_at IS NOT NULL)
-  OR attempt.started_at IS NOT NULL AND EXISTS (SELECT 1 FROM agent WHERE id = attempt.agent_id AND state = 'lost'))
+JOIN environment ON {OF_DEPLOYMENT}
+WHERE attempt.id = ?
+  AND (is_known OR instr(allowed, 'restore'))
+  AND ({_HAS_STARTED_STEP} OR {_HAS_STARTED_ON_LOST_AGENT})
 """
-# Selects each rollback that has not started, or that is still the latest started deployment of its task. `begun`
-# numbers an environment's deployments in the order in which they started. An ordinary deployment that is still running
-# has not replaced the rollback yet, so the subquery ignores it.
-_ROLLBACKS_IN_EFFECT: Final = f"""
-{_TITLED} FROM deployment WHERE is_rollback AND ({_IS_UNSTARTED} OR begun = (
-  SELECT MAX(begun) FROM deployment AS other WHERE (project, environment, scope, pipeline, task)
+# `begun` numbers an environment's deployments in the order in which they started. This selects the highest number among
+# those with the same place, pipeline and task as `deployment`. Unqualified columns belong to `other`. An ordinary
+# deployment that is still running is ignored, because it has not replaced a rollback yet.
+_LATEST_OF_SAME_TASK: Final = """
+SELECT MAX(begun) FROM deployment AS other
+WHERE (project, environment, scope, pipeline, task)
   = (deployment.project, deployment.environment, deployment.scope, deployment.pipeline, deployment.task)
-  AND (state != 'running' OR is_rollback))) ORDER BY id
+AND (state != 'running' OR is_rollback)
+"""
+# Selects each rollback that has not started, or that no later deployment of the same task has replaced.
+_ROLLBACKS_IN_EFFECT: Final = f"""
+{_TITLED} FROM deployment WHERE is_rollback AND ({_IS_UNSTARTED} OR begun = ({_LATEST_OF_SAME_TASK})) ORDER BY id
 """
 
 
 def holding(tx: Transaction, key: TaskKey) -> list[str]:
     """Return the kinds of pauses that hold a deployment back."""
+    # The SQL expression `PAUSES` gives these kinds as one string with spaces, such as "freeze lost ".
     row = tx.db.execute(f"SELECT {PAUSES} FROM deployment WHERE run_id = ? AND position = ?", key.id).fetchone()
     return str(row[0]).split()
 
@@ -82,7 +100,7 @@ def holding(tx: Transaction, key: TaskKey) -> list[str]:
 def note_created(tx: Transaction, task_id: tuple[str, int]) -> None:
     """Let a new deployment pass the pause of a rollback if a person has started it, or if it is a retirement."""
     if environment_scopes.has_pauses(tx.db):
-        tx.db.execute(_ALLOW_BY_HAND, task_id)
+        tx.db.execute(_PASS_ROLLBACK_IF_EXEMPT, task_id)
 
 
 def note_rollback(tx: Transaction, key: TaskKey) -> None:

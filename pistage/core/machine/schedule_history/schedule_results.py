@@ -6,6 +6,10 @@ occurrence with the downstream runs that `after` triggers started. A "backfill" 
 An occurrence is a row of `time_result`, identified by its schedule's id and its scheduled time, `nominal`. Its interval
 runs from `since` to `nominal`, and never changes once it is stored. `since` is NULL if no interval was recorded.
 
+In identifiers, "time" means an occurrence. A `ScheduledTime` is the logical date in a run's plan. It belongs to an
+occurrence only if its `schedule_id` and `nominal` are set. Its `cron` is the expression from which the interval was
+computed, and is "" in the plans of older masters. The `adopt_*` functions migrate the data of older masters.
+
 Two other modules must hear of changes. `schedule_followers` tracks each occurrence's downstream runs, its "followers".
 `waiting_tasks.wake` makes the leader check the tasks whose key `wait` refers to runs of the schedule.
 """
@@ -45,8 +49,10 @@ WHERE time_result.schedule_id = ? AND time_result.nominal = ? AND run.finished_a
 """
 _SET_STATE: Final = "UPDATE time_result SET state = ? WHERE schedule_id = ? AND nominal = ? RETURNING run_id"
 # Stores the interval of an occurrence that has none yet. ?1 is the schedule and ?2 the scheduled time. ?3 is the start
-# of the interval, ?4 its date, ?5 the time zone and ?6 the cron expression. If ?6 is '', the occurrence keeps its
-# stored expression. If it has none, it gets the schedule's current expression.
+# of the interval, ?4 its date and ?5 the time zone. `cron` becomes the first of these that exists:
+# 1. ?6, the expression in the run's plan, which is '' in the plans of older masters;
+# 2. the occurrence's stored expression;
+# 3. the schedule's current expression.
 _SET_INTERVAL: Final = """
 UPDATE time_result SET since = ?3, day = ?4, timezone = ?5,
   cron = COALESCE(NULLIF(?6, ''), cron, (
@@ -71,7 +77,7 @@ FROM time_result CROSS JOIN run ON run.id = run_id WHERE json_valid(plan) ORDER 
 # The statements of `adopt_earlier`. They start from the table `fire`, which lists only each schedule's latest
 # occurrences and whether they started a run.
 _ADOPT: Final = (
-    # Start by marking every occurrence that had a run as removed.
+    # Add each occurrence that had a run. Its state is `REMOVED`, which stays only if that run has been deleted.
     f"""
     INSERT INTO time_result (schedule_id, nominal, run_id, state)
     SELECT schedule_id, nominal, run_id, '{TimeState.REMOVED}' FROM fire WHERE run_id IS NOT NULL AND outcome = 'ran'
@@ -109,8 +115,11 @@ def refuse_if_running(tx: Transaction, time: ScheduledTime | None) -> None:
 def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
     """Return why a new run for the scheduled time `time` must not start yet, or "" if the run may start.
 
-    The new run must wait while another run for the same scheduled time is unfinished. Each scheduled run processes the
-    data of one time interval, and the new run's interval must not overlap the interval of another run.
+    There are three reasons, of which the first two apply only if the new or the earlier run belongs to a backfill:
+
+    1. An earlier run for the same occurrence is unfinished.
+    2. A downstream run of that earlier run is unfinished.
+    3. The new run's interval overlaps another one, as `reason_to_replan` describes.
     """
     if time is None:
         return ""
@@ -154,6 +163,7 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     It replaces any earlier run for the occurrence. Nothing is recorded if the schedule no longer exists.
     """
     if retry_of is not None:
+        # If the original run is a follower of an occurrence, the retry takes its place in that occurrence's result.
         schedule_followers.hand_over(tx, retry_of, run_id)
     if (time := plan.scheduled) is None:
         if retry_of is not None:
@@ -197,10 +207,13 @@ def _note_retry_of_older_run(tx: Transaction, run_id: str, retry_of: str) -> Non
 def _insert(tx: Transaction, run_id: str, key: schedule_followers.TimeKey) -> None:
     """Add the result of a new occurrence, and keep the number of results within the limit."""
     schedule_id, _ = key
-    for (count,) in tx.db.execute(_COUNT_NEW_RESULT, (schedule_id,)).fetchall():  # no row if the schedule was deleted
-        tx.db.execute(_INSERT, (run_id, TimeState.RUNNING, *key))
-        if count > limits.TIME_RESULTS_KEPT:
-            _delete_oldest(tx, schedule_id)
+    counted = tx.db.execute(_COUNT_NEW_RESULT, (schedule_id,)).fetchall()
+    if not counted:  # the schedule was deleted
+        return
+    [(count,)] = counted
+    tx.db.execute(_INSERT, (run_id, TimeState.RUNNING, *key))
+    if count > limits.TIME_RESULTS_KEPT:
+        _delete_oldest(tx, schedule_id)
 
 
 def _delete_oldest(tx: Transaction, schedule_id: str) -> None:
@@ -221,17 +234,20 @@ def _set_interval(tx: Transaction, key: schedule_followers.TimeKey, time: Schedu
 
 
 def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple[str, bool]] = ()) -> None:
-    """Update the overall result of a scheduled execution after its run, or a downstream run, has finished.
+    """Update the result of an occurrence after its run, or a downstream run, has finished.
 
-    `run_id` may also be the placeholder id of a downstream run that was never created. `afters` has a pair for each
-    `after` trigger that the finished run activated: the trigger's id, and True if the trigger will start a run or False
-    if the trigger failed.
+    A downstream run that is due but does not exist yet is tracked under a placeholder id. If that run will never be
+    created, pass the placeholder as `run_id`.
+
+    `afters` has a pair for each `after` trigger that the finished run activated: the trigger's id, and True if the
+    trigger will start a run or False if the trigger failed.
 
     If the scheduled run is part of a backfill, the backfill counts that run once all downstream runs have finished too.
     The backfill can then start its next run.
     """
     if afters and not backfill_rows.has_intervals(tx.db):  # some master is too old to track downstream runs
         afters = ()
+    # `note_end` records the run's state, and combines the states of all runs of its occurrence into one result.
     occurrence_and_result = schedule_followers.note_end(tx, run_id, state, afters)
     if occurrence_and_result is None:
         # The run has no occurrence, or its result was deleted. A backfill must still count its run.
@@ -254,7 +270,7 @@ def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: s
     # schedule again.
     if record.has_room:
         tx.schedules += [schedule_id]
-    if run_id in record.running:
+    if run_id in record.running:  # the backfill has started this run, and has not counted its result yet
         has_failed = result != TimeState.SUCCEEDED
         if has_failed and record.stops_on_failure and record.state is BackfillState.RUNNING:
             record = replace(record, state=BackfillState.STOPPED, reason="a run did not succeed")

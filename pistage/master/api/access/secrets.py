@@ -11,6 +11,8 @@ TOKEN#1 the value for `production`. A `SecretValues` object, always called `valu
 - `are_per_repository` means that there are several values, which belong to repositories and not to environments.
 - `only(keys)` returns the one key in `keys`, and raises an error for none or several. Its second argument is the word
   for that error's message, by default "environment".
+- `new_key()` returns the first unused key. `key_for_repositories` and `key_to_set` return the key that a request for
+  some repositories or environments changes, which may be a new one.
 
 `Permission.KEEPER` admits editors, who may change a value. `check_change_of_rule` requires an admin to change a rule.
 """
@@ -125,8 +127,8 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
             external_values = await self._sources.read_all(granted.places)
             tokens = await self.provider_tokens.create(granted.attempt, granted.tokens)
         except PistageError as refusal:
-            # Older masters cannot requeue a task during an outage of its Git provider. Without this detail, the task
-            # waits on its agent instead.
+            # The detail `PROVIDER_OUTAGE` leads to the task being requeued while its Git provider is down. Older
+            # masters cannot do that, so remove the detail. The task then waits on its agent instead.
             if self.replica.command_version < versions.PROVIDER_WAITS_SINCE:
                 refusal.details.pop(PROVIDER_OUTAGE, None)
             raise
@@ -143,6 +145,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
         entries: list[AuditEntry] = []
         bytes_left = limits.SECRETS_GIVEN_BYTES_MAX
         async with self._request_slots, self.replica.reader.single() as snapshot:
+            # `fence` is an attempt's fencing token, and `incarnation` identifies the agent's process.
             for attempt_id, fence in asked.attempts.items():
                 one = SecretsRequest(attempt_id=attempt_id, fence=fence, incarnation=asked.incarnation)
                 try:
@@ -256,7 +259,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             if sent.environments is not None:  # set the environments' names and ids in the rule
                 new = environment_grants.bound_to(new, tuple(dict.fromkeys(sent.environments)), environments)
             check_change_of_rule(self.callers, request, rule, new)
-            if value is not None and sent.environments:  # no other environment may lose the old value
+            if value is not None and sent.environments:  # an environment that the request omits must keep its value
                 environment_grants.refuse_to_overwrite(name, rule, new, environments)
             _refuse_refs_without_repository(new)
             values.refuse_overlap(key, new)  # no task may qualify for two values
@@ -269,15 +272,20 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         owner = self.callers.owner_of(request)
         async with self._changing:
             values, selected_key = await self._selected(request, name)
-            is_new = bool(create_key) and not await self._is_retry(create_key)
-            key = selected_key
-            if key == _NOT_SELECTED:
-                key = values.new_key() if is_new else _key_to_set(values, sent, environments)
+            # A create-only request gets an unused key, and `refuse_overlap` rejects it if its value would compete with
+            # an existing one. Its retry must instead find the value that it has already created.
+            adds_value = bool(create_key) and not await self._is_retry(create_key)
+            if selected_key != _NOT_SELECTED:
+                key = selected_key
+            elif adds_value:
+                key = values.new_key()
+            else:
+                key = _key_to_set(values, sent, environments)
             changed = partial(changed_rule, values, key)
             await self.secrets.put(project, key, value, changed, owner, is_renewal=is_renewal, create_key=create_key)
         # Warn if the value has moved to other environments or repositories. The user may have meant to add a value.
-        findings = [*values.warnings_of_move(key, sent.environments or ())]
-        if selected_key == _NOT_SELECTED:
+        findings = [*values.warnings_of_move(key, sent.environments or ())]  # covers only the environments
+        if selected_key == _NOT_SELECTED:  # a request that selects a value by id means that very value
             findings += values.warnings_of_repositories(key, sent.repositories or ())
         return http.answer(await self._shown_with_warnings(project, key, sent, findings))
 
@@ -314,7 +322,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         self.callers.require(request, Permission.OPERATOR)  # external sources are shared by all projects
         if value is not None:
             raise PistageError(Code.INVALID, "a secret has a value or a source, not both", hint="omit one of them")
-        await self._sources.read(sent.source)
+        await self._sources.read(sent.source)  # only checks that the source is readable
         return _EXTERNAL_VALUE
 
     async def _selected(self, request: web.Request, name: str) -> tuple[SecretValues, str]:
@@ -326,10 +334,11 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         async with self.replica.reader.snapshot() as snapshot:
             values = SecretValues(name, await secret_queries.rules_of_values(snapshot, project, name))
             environment_rows = await secret_queries.environments(snapshot, project, environments)
-        if (identity := query.get("environment_id")) is not None:
-            return values, values.only([key for key, rule in values.rules.items() if identity in rule.environment_ids])
-        if (identity := query.get("repository_id")) is not None:
-            keys = [key for key, rule in values.rules.items() if identity in rule.repository_ids]
+        if (environment_id := query.get("environment_id")) is not None:
+            keys = [key for key, rule in values.rules.items() if environment_id in rule.environment_ids]
+            return values, values.only(keys)
+        if (repository_id := query.get("repository_id")) is not None:
+            keys = [key for key, rule in values.rules.items() if repository_id in rule.repository_ids]
             return values, values.only(keys, "repository")
         if request.method == "PUT":  # its body names the environments and repositories
             return values, _NOT_SELECTED
@@ -340,7 +349,10 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         return values, _NOT_SELECTED
 
     def _refuse_unless_upgraded(self, name: str, rule: SecretRule) -> None:
-        """Raise PistageError `conflict` if a master would not know when to select a second value with this rule."""
+        """Raise PistageError `conflict` if a master is too old for several values of one secret.
+
+        `rule` is that of the added value. Values per environment and values per repository each have their own version.
+        """
         since = versions.SECRET_VALUES_SINCE if rule.environments else versions.REPOSITORY_VALUES_SINCE
         if self.replica.command_version < since:
             message = f"the secret {name!r} belongs to another {'environment' if rule.environments else 'repository'}"
@@ -386,7 +398,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     async def delete(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = secret_name(request.match_info["name"])
-        # Deleting counts as a change to the empty rule, so it takes an admin if the secret has any restriction.
+        # The store calls `check` with the stored rule. It requires an admin unless that equals the unrestricted rule.
         check = partial(check_change_of_rule, self.callers, request, SecretRule())
         async with self._changing:
             values, key = await self._selected(request, name)
@@ -486,6 +498,7 @@ def _refuse_to_delete_shared(request: web.Request, name: str, values: SecretValu
     if "environment" in request.query and len(values.rules[key].environment_ids) > 1:
         message = f"several environments share this value of the secret {name!r}"
         raise PistageError(Code.CONFLICT, message, hint=environment_grants.NARROW_FIRST)
+    # If the value belongs to an environment, ?repository= only says whose environment is meant.
     if "repository" in request.query and not values.rules[key].environments:
         values.refuse_if_shared(key, request.query.getall("repository"))
 

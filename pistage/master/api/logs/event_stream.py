@@ -1,4 +1,13 @@
-"""Streams a run's logs as server-sent events to one of possibly thousands of followers."""
+"""Streams a run's logs as server-sent events to one of possibly thousands of followers.
+
+A run's log is a list of numbered "records". Each describes a chunk of output, or a "gap": output that is missing. Two
+kinds of gaps have no record, so this module adds their events:
+
+- "dropped": a task's result comes from an earlier run whose logs have been deleted.
+- "lost": the run has finished, and fewer bytes are stored than a step has printed.
+
+`news` is not a server-sent event but an `asyncio.Event`, which is set when the run gets more output or finishes.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +27,9 @@ from pistage.master.logs.reading.walk import OutputPiece
 from pistage.master.logs.run_index import FrameRecord
 
 _HEARTBEAT: Final = b": still here\n\n"
-#: Gaps without a log record need a record number for their event id. Deleted output is numbered from 0, in place of the
-#: deleted records. Lost output is numbered above any real record, so that event ids keep increasing.
+#: An event id is made from a record number, so gaps without a record get invented numbers. Dropped gaps count from 0,
+#: in place of the deleted records. Lost gaps count from above any real record, because they are sent last. A client
+#: that reconnects passes such a number back as its position.
 _FIRST_DROPPED_NUMBER: Final = 0
 _FIRST_LOST_NUMBER: Final = SOURCE_RECORDS_MAX // 2
 
@@ -65,10 +75,11 @@ class EventStream:
         while self._source < len(self._selection.sources):
             self._run_events.include(self._selection)  # the shared reader may not know all of these sources yet
             begins_at = self._record_number
-            if begins_at == 0:
-                await self._write_gaps("dropped", first=0)
-            is_requested = self._live.is_read(self._selection, self._source)  # earlier runs are sent only on request
-            if is_requested:
+            if begins_at == 0:  # these gaps come first, so a client that resumes later in this run does not get them
+                await self._write_gaps("dropped", first=_FIRST_DROPPED_NUMBER)
+            # The client always gets the output of its own run, but that of earlier runs only if it has opted in.
+            wants_output = self._live.is_read(self._selection, self._source)
+            if wants_output:
                 await self._write_source()
                 await self._write_gaps("lost", first=begins_at)
             if self._selection.is_growing(self._source):  # while it ran, the run may have reused tasks of further runs
@@ -87,12 +98,13 @@ class EventStream:
         Each iteration of the loop starts with a turn held. `_send_next_slice` ends that turn.
         """
         run_id = self._selection.sources[self._source]
-        is_growing = self._selection.is_growing(self._source)
-        count = None if is_growing else await self._live.readable(run_id)  # how many records this master may serve
+        is_growing = self._selection.is_growing(self._source)  # true if the stream must wait for this run's output
+        # Any other run has a fixed number of readable records: those that are sufficiently replicated.
+        count = None if is_growing else await self._live.readable(run_id)
         is_over = not is_growing
         await self._turns.take()
         while True:
-            news = self._live.news(run_id)
+            news = self._live.news(run_id)  # get it before reading, so that output that arrives meanwhile sets it
             has_advanced = await self._send_next_slice(news, count)
             if has_advanced:
                 # Wait for the client only here, where no variable keeps a page in memory. Thousands may be waiting.
@@ -152,12 +164,12 @@ class EventStream:
                 self._record_number = self._record_number + 1
                 self._chunk_offset = 0
                 continue
-            for end, event in self._events(page, record):
+            for end_offset, event in self._events(page, record):  # where the event's output ends within the chunk
                 if events and size + len(event) > SLICE_BYTES:
                     return events
                 events.append(event)
                 size += len(event)
-                self._chunk_offset = end
+                self._chunk_offset = end_offset
             self._record_number = self._record_number + 1
             self._chunk_offset = 0
         return events
@@ -190,7 +202,7 @@ class EventStream:
             return unsent
         # The client's position is not at a boundary between cached events, so encode the rest of the chunk anew.
         data = page.data[self._record_number - page.start][self._chunk_offset :]
-        # The piece is `kept` bytes long, and starts `skip` bytes into the record.
+        # The piece is `kept` bytes long, and starts `skip` bytes into the record. This stream does not count `lines`.
         rest = OutputPiece(self._source, self._record_number, record, lines=0, skip=self._chunk_offset, kept=len(data))
         return self._run_events.encode(rest, data)
 
@@ -215,7 +227,8 @@ class EventStream:
                 return False
             if not self._selection.query.includes_time(gap.at):
                 return False
-        return self._selection.origin(gap.attempt_id).is_of(self._selection.query.task)
+        attempt = self._selection.origin(gap.attempt_id)
+        return attempt.is_of(self._selection.query.task)  # true if the query names the attempt's task, or no task
 
     async def _send_heartbeat(self) -> None:
         """Send a heartbeat comment if the log stream has been idle, so that the connection stays open.

@@ -9,6 +9,16 @@ that could not be planned (`may_refuse_tasks`).
 
 A parameter is `foreign` if it comes from a webhook's payload or from a user with the `runner` role. Planning does not
 trust its value.
+
+Parts of a plan that older masters may lack:
+
+- The "caption" is the title and parameters that lists of runs show.
+- "Fingerprints" are hashes with which path filters detect the tasks whose definition has changed.
+- "Shared parts" are parameters that several steps use, stored once per task.
+
+Three fields of `Submission` say why a run is untrusted: `is_untrusted` (the request asks for it, or uploads a working
+tree), `commit.git.is_untrusted` (the commit is) and `has_untrusted_trigger` (only the event is). The first two can also
+make the pipeline's text untrusted, which `has_text_of_stranger` reports.
 """
 
 from __future__ import annotations
@@ -115,7 +125,7 @@ class Submission(Frozen, kw_only=False):
     text: str = ""
     action: str | None = None
     parameters: dict[str, Any] = field(default_factory=dict)
-    start_node: str | None = None
+    start_node: str | None = None  # the task to start at; the tasks that it depends on are skipped
     mounts: tuple[Mount, ...] = ()  # in addition to the mounts in the pipeline file
     bytes_max: int = limits.DOCUMENT_BYTES_MAX
     # True if the submission was stored earlier, as that of a schedule is. Mistakes that were tolerated when it was
@@ -132,9 +142,9 @@ class Submission(Frozen, kw_only=False):
     # Names of the parameters chosen by a webhook's sender, or by the user who starts a manual run.
     from_payload: tuple[str, ...] = ()
     scheduled: ScheduledTime | None = None  # the logical date, if not the current time; see `build_plan`
-    only: tuple[str, ...] = ()  # see `with_only`
+    only: tuple[str, ...] = ()  # if set, only these tasks or matrix jobs run, with their dependencies
     is_fresh: bool = False  # disables result reuse for its tasks
-    upstream: dict[str, Any] | None = None  # the value of `.after`
+    upstream: dict[str, Any] | None = None  # for an `after` trigger: the earlier run, which templates read as `.after`
     has_untrusted_trigger: bool = False  # the run will be untrusted, although a member wrote its pipeline
 
     def of_runner(self) -> Submission:
@@ -266,6 +276,7 @@ def _commit_of(tree: WorkingTreeBody | UploadedTreeBody, definition: str | None)
         raise PistageError(Code.INVALID, f"working_tree requires a pipeline file in {DIRECTORY}/")
     files = {path: text.encode() for path, text in {**tree.files, tree.file: definition}.items()}
     check_file_limits({path: len(content) for path, content in files.items()})
+    # A run of a working tree can show its templates another event than `local`, such as a push.
     simulated = codec.from_json_or_none(SimulatedEvent, tree.simulated)
     if simulated is None and tree.simulated:
         raise PistageError(
@@ -275,7 +286,7 @@ def _commit_of(tree: WorkingTreeBody | UploadedTreeBody, definition: str | None)
     git = GitFacts(repository="", event=GitEvent.LOCAL, simulated=simulated, **facts)
     if isinstance(tree, UploadedTreeBody):  # `RemotePlanner` adds the repository's id and the user
         remote = RemoteTree(repository=tree.remote.repository, repository_id="", user="", bundle=tree.remote.bundle)
-        git = replace(git, remote=remote, tree="")
+        git = replace(git, remote=remote, tree="")  # `tree` is the working tree's name on the user's own machine
     return Commit(git=git, files=files)
 
 
@@ -378,7 +389,8 @@ class Planner:
 
         def with_commits(actions: Catalogue) -> T:
             if submission.is_untrusted or submission.has_untrusted_trigger:
-                actions = replace(actions, secret_rules=None)  # an untrusted run is planned without the secrets' rules
+                # Without the secrets' access rules, the planner leaves every optional secret empty.
+                actions = replace(actions, secret_rules=None)
             return work(replace(actions, commits=commit_of) if fetch else actions)
 
         is_stranger = submission.has_text_of_stranger
@@ -414,8 +426,10 @@ class Planner:
             knows_approvals=self._knows_approvals(),
             may_refuse_tasks=self._knows_warnings(),
             bytes_max=submission.bytes_max,
-            is_stored=submission.has_stored_text,  # the text is stored, as that of a registered action is
-            is_unattended=submission.is_stored,  # the whole submission is stored, and a trigger starts it
+            # The names differ: `build_plan` says `is_stored` for the text alone, as for a registered action. It says
+            # `is_unattended` if the parameters were stored too, as for a schedule. That is `Submission.is_stored`.
+            is_stored=submission.has_stored_text,
+            is_unattended=submission.is_stored,
             names_secrets=submission.names_secrets,
             keeps_parameters=submission.keeps_parameters,
             scheduled=submission.scheduled,
@@ -508,11 +522,12 @@ class Planner:
         return self.with_warnings(planned), text
 
     def with_errors(self, plan: Plan, errors: Sequence[Finding]) -> Plan:
-        """Add the errors of an invalid pipeline file to its refused plan, if every master can store them."""
+        """Add an invalid file's errors to `plan`, the plan of the run that reports them, if all masters store them."""
         return replace(plan, errors=stored_errors(errors)) if self._stores_errors() else plan
 
     def with_warnings(self, planned: PlanningResult) -> PlanningResult:
         """Copy the diagnostics into the plan, if every master can store them."""
+        # This calls the imported function of the same name.
         return with_warnings(planned) if planned.findings and self._knows_warnings() else planned
 
     async def plan_unattended(
@@ -639,7 +654,8 @@ class Planner:
         pipeline file may use.
         """
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._waiting.append(_Job(project, work, answer, size <= _SMALL_BYTES, is_for_stranger))
+        job = _Job(project, work, answer, is_small=size <= _SMALL_BYTES, is_for_stranger=is_for_stranger)
+        self._waiting.append(job)
         self._start_workers()
         return await answer
 
@@ -707,12 +723,12 @@ class _Job(Frozen, kw_only=False):
 
     def result(self, opened: Callable[[], sqlite3.Connection]) -> _Result:
         if self.answer.done():  # the client disconnected
-            return _Result(None)
+            return _Result(value=None)
         try:
             catalogue = _untrusted_catalogue if self.is_for_stranger else _catalogue
             return _Result(self.work(catalogue(opened, self.project)))
         except Exception as error:
-            return _Result(None, error)
+            return _Result(value=None, error=error)
 
     def settle(self, result: _Result) -> None:
         if self.answer.done():
@@ -784,6 +800,7 @@ def _text_of(submission: Submission, actions: Actions) -> str:
 
 
 def _document_of(submission: Submission, text: str) -> str | bytes:
+    """Return what to parse: the undecoded file from the submission's commit or, without a commit, `text`."""
     return text if submission.commit is None else submission.commit.files[submission.commit.git.file]
 
 

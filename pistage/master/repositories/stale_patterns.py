@@ -4,9 +4,16 @@ A pattern is stale if it matched files when the task last passed, but matches no
 means that a directory has moved. A task that discovers its tests would then pass without running any, and a task with
 `paths` would be skipped from then on.
 
-A "pass" is the record of a task's latest success. `key` names the pipeline key that has the patterns: `paths`,
-`on.paths` or `reuse.paths`. A pattern is "empty" if it matches no file. `checked_patterns` selects the patterns that
-can be stale at all: it leaves out `!` exclusions, and a `**` that no exclusion follows.
+Terms:
+
+- A "pass" (`LastPass`) records a task's latest success: its commit, and the `patterns` that matched files in it.
+- `key` names the pipeline key that has the patterns: `paths`, `on.paths` or `reuse.paths`.
+- A pattern is "empty" if it matches no file.
+- A "failure" is the error message with which a task must fail, or "" if it need not. `StalePatterns.failure` checks one
+  list of patterns, `failures` checks all tasks, and `with_failures` writes the messages into the plan.
+
+`checked_patterns` selects the patterns that can be stale at all. It leaves out `!` exclusions, which select no files,
+and a `**` that no exclusion follows, which selects every file.
 
 `on.paths` belongs to the pipeline file and not to a task, so it uses the placeholder `WHOLE_FILE` as its task's name.
 """
@@ -46,7 +53,8 @@ class StalePatterns:
         self._retry_of = retry_of  # the id of the run that this run retries, or "" if it is not a retry
         # The results of `list_earlier_files`, by its arguments.
         self._earlier: dict[tuple[str, str | None], CommitFiles | PistageError] = {}
-        self.selecting: dict[str, tuple[str, ...]] = {}  # by task, the patterns that `failures` found to select files
+        # A second result of `failures`: each task's patterns that do match files. The caller stores them in the plan.
+        self.selecting: dict[str, tuple[str, ...]] = {}
 
     async def failure(self, key: str, task: str, patterns: Sequence[str], empty: Sequence[str]) -> str:
         """Return an error message if one of a task's path patterns has stopped matching files, otherwise "".
@@ -55,17 +63,18 @@ class StalePatterns:
         pattern is an error if it matched files in the commit where the task last passed. If that earlier commit cannot
         be read, the list of matching patterns that was recorded at the time is used instead.
         """
-        for last, suspects in passes_to_compare(self._usable_passes(key, task), task, empty).items():
+        empty_by_pass = passes_to_compare(self._usable_passes(key, task), task, empty)
+        for last, empty_now in empty_by_pass.items():
             try:
                 earlier_files = await self._files_at(last)
-                was_empty = await asyncio.to_thread(earlier_files.empty_patterns, patterns)
+                empty_then = await asyncio.to_thread(earlier_files.empty_patterns, patterns)
             except PistageError as problem:
-                matched_before = [one for one in suspects if one in last.patterns]
-                if failure := failure_for(key, task, matched_before, last):
+                stale = [one for one in empty_now if one in last.patterns]
+                if failure := failure_for(key, task, stale, last):
                     return f"{failure}; the commits could not be compared: {_explained(key, problem)}"
             else:
-                matched_before = [one for one in suspects if one not in was_empty]
-                if failure := failure_for(key, task, matched_before, last):
+                stale = [one for one in empty_now if one not in empty_then]
+                if failure := failure_for(key, task, stale, last):
                     return failure
         return ""
 
@@ -88,9 +97,9 @@ class StalePatterns:
 
         Return an error message for each task that must fail.
 
-        `files` lists the files of the run's commit, or is the error that prevented listing them. `paths` comes from
-        `filters_of`, and maps each task to its lists of patterns. A matrix can have a list for each job, and a stale
-        pattern in one of them fails the whole matrix.
+        `files` lists the files of the run's commit, or is the error that prevented listing them. `paths` maps each
+        task to its lists of patterns. A matrix can have a list for each job, and a stale pattern in one of them fails
+        the whole matrix.
         """
         found: dict[str, str] = {}  # each task's first error, or ""
         selecting: defaultdict[str, dict[str, None]] = defaultdict(dict)  # the inner dicts are ordered sets
@@ -98,7 +107,7 @@ class StalePatterns:
             key = "on.paths" if task == WHOLE_FILE else "paths"
             for patterns in lists:
                 try:
-                    empty = await asyncio.to_thread(_unless_failed(files).empty_patterns, patterns)
+                    empty = await asyncio.to_thread(_files_or_raise(files).empty_patterns, patterns)
                 except PistageError as problem:
                     found[task] = found.get(task) or self.failure_if_unknown(key, patterns, problem)
                 else:
@@ -111,8 +120,9 @@ class StalePatterns:
         """Return the passes with which `task` may be compared.
 
         A task that has never passed may have been renamed, so it is normally compared with the pass of another task.
-        That ends when it has a pass of its own. But a manual run records no pass, and neither does a scheduled run for
-        `paths`. In these runs the comparison might never end, so only the task's own pass counts.
+
+        A manual run records no pass, and neither does a scheduled run for `paths`. A task that runs only in these ways
+        would never get a pass of its own, and another task's pass could fail it every time. So only its own counts.
         """
         event = self._git.event
         records_no_pass = event is GitEvent.MANUAL or (event is GitEvent.SCHEDULE and key == "paths")
@@ -134,7 +144,7 @@ class StalePatterns:
         wanted = (last.commit, self._git.commit if uses_merge_base else None)
         if wanted not in self._earlier:
             self._earlier[wanted] = await load_files(self._list_earlier_files(*wanted))
-        return _unless_failed(self._earlier[wanted])
+        return _files_or_raise(self._earlier[wanted])
 
 
 async def load_files(listing: Awaitable[bytes]) -> CommitFiles | PistageError:
@@ -172,7 +182,8 @@ def passes_to_compare(passes: Sequence[LastPass], task: str, empty: Sequence[str
 def with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
     """Return a copy of the plan in which the tasks named in `failures` fail with the given messages.
 
-    A message under the key `WHOLE_FILE` applies to every other task.
+    The message becomes the task's `refusal`, which fails it without running it. An existing refusal is kept. A message
+    under the key `WHOLE_FILE` applies to every other task.
     """
     of_file = failures.get(WHOLE_FILE, "")
     tasks = (one if one.refusal else replace(one, refusal=failures.get(one.name, of_file)) for one in plan.tasks)
@@ -197,10 +208,10 @@ def failure_for(key: str, task: str, stale: Sequence[str], last: LastPass) -> st
     )
 
 
-def _unless_failed(files: CommitFiles | PistageError) -> CommitFiles:
+def _files_or_raise(files: CommitFiles | PistageError) -> CommitFiles:
     """Return a result of `load_files`, or raise it if it is an error."""
     if isinstance(files, PistageError):
-        raise files.with_traceback(None)
+        raise files.with_traceback(None)  # the same error is raised many times, and its traceback would keep growing
     return files
 
 

@@ -4,15 +4,20 @@ A bound secret is one that only certain repositories or registered actions (reus
 such secret if it can be influenced by an action version that no admin has accepted. Nor does that task get an identity
 token that names a repository or an action.
 
-A *pin* identifies the version that a run uses: the SHA-256 of an action's text, or `AT_COMMIT` and a commit for a file
-that is called by a branch or tag of another repository. Such a file cannot be accepted. An action is *isolated* if it
-shares nothing with its caller, so that the run's other tasks cannot influence it.
+An action can *influence* a task if the task runs its steps, belongs to it, or receives data from a task that it
+influences. For example, an action in the task `build` influences a task `deploy` that downloads the files of `build`.
+
+A *pin* identifies the version that a run uses. It is the SHA-256 of an action's text. For a file that is called by a
+branch or tag of another repository, it is `AT_COMMIT` and a commit. Such a file cannot be accepted.
+
+An action is *isolated* if it shares nothing with its caller. Other tasks can then only pass parameters to it, so the
+check ignores their actions. This exception does not apply if the secret or token depends on the run's repository.
 
 `use` is a step's request for a secret or token. `use.action` names the action that makes the request, but only if that
-action is isolated, and is otherwise "". An *asker* is an action on whose behalf the request is made: `use.action`, or
-an action that is the run's entire pipeline. An asker counts only if the run uses its newest version.
+action is isolated, and is otherwise "".
 
-Isolation is ignored if the secret or token depends on the run's repository, and not only on the action.
+An *asker* is an action on whose behalf the request is made: `use.action`, or an action that is the run's entire
+pipeline. An asker counts only if the run uses its newest version.
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecre
     That check applies to secrets that are restricted to certain repositories, environments or actions. A secret that
     only needs approval gets a weaker check, and any other secret gets none.
     """
-    if rule.needs_repository or rule.actions:
+    if rule.needs_repository or rule.actions:  # `needs_repository` covers both repositories and environments
         await _refuse_unaccepted_actions(snapshot, attempt, use, rule)
     elif rule.approved_by:
         await _refuse_files_of_other_repositories(snapshot, attempt, use)
@@ -56,9 +61,10 @@ async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) ->
     also belongs to a repository, PistageError `forbidden` is raised instead, because the token would still claim a Git
     ref.
     """
-    askers = await actions_requesting(snapshot, attempt, use)
-    asker = next((name for name, is_newest in askers.items() if is_newest), _NO_ACTION)
+    is_newest_by_asker = await actions_requesting(snapshot, attempt, use)
+    asker = next((name for name, is_newest in is_newest_by_asker.items() if is_newest), _NO_ACTION)
     has_repository = attempt["repository_id"] is not None
+    # Also true if both names are "". The token then names no action, whatever the check finds.
     is_isolated = not has_repository and asker == use.action
     unaccepted = await _unaccepted(snapshot, attempt, asker, is_isolated=is_isolated)
     if unaccepted is None:
@@ -82,7 +88,8 @@ async def refuse_unless_as_approved(snapshot: Snapshot, attempt: Row) -> None:
 def hint_for_code(shared: str) -> str | None:
     """Return the remedy if a task loses a bound secret because a parameter became code, otherwise None.
 
-    `shared` is the reason that the plan gives in `StepSecret.shared`.
+    A parameter becomes code if a script gets it as shell syntax, or if it selects an image. `shared` is the plan's
+    explanation of why an action is not isolated from its caller (`StepSecret.shared`).
     """
     if "shell syntax" not in shared:
         return None
@@ -136,10 +143,12 @@ async def _unaccepted(
 ) -> tuple[str, str | None] | None:
     """Find an action (a reusable pipeline) that can influence the task but that no admin has accepted.
 
-    Returns the action's name and the SHA-256 of the unaccepted version, or None if there is no such action.
+    There are three results:
 
-    `asker` names the action that requests a secret. That action may be the run's entire pipeline, so its newest version
-    is checked too. If that version is not accepted, the result is `(asker, None)`.
+    - `(name, pin)`: the run calls this unaccepted action or file.
+    - `(asker, None)`: the newest version of `asker` is not accepted. It is checked separately, because it may be the
+      run's entire pipeline instead of being called.
+    - None: everything that can influence the task is accepted.
     """
     if found := await _influences(snapshot, attempt, is_isolated=is_isolated):
         return min(found.items())  # any of them is a reason to refuse; report the first by name
@@ -156,7 +165,10 @@ async def _influences(snapshot: Snapshot, attempt: Row, *, is_isolated: bool = F
 
 
 async def _refusal(snapshot: Snapshot, project: str, what: str, action: str, sha256: str | None) -> PistageError:
-    """Build the error that denies `what` because of `action`. `sha256` is its pin, or None for its newest version."""
+    """Build the error that denies `what` because of `action`, which is an action or a file of another repository.
+
+    `sha256` is its pin, so for a file it holds a commit. None stands for an action's newest version.
+    """
     if sha256 and sha256.startswith(AT_COMMIT):
         message = f"this task does not get {what}: it relies on {action}, which a push to that repository can change"
         return PistageError(Code.FORBIDDEN, message, hint=f"review {sha256}, and write its ID in the call's 'ref'")
@@ -169,7 +181,7 @@ async def _refusal(snapshot: Snapshot, project: str, what: str, action: str, sha
 
 
 def _is_replaced_or_removed(sha256: str | None, newest: tuple[int, str] | None) -> bool:
-    """Return whether the version `sha256` is gone. `newest` describes the action's newest version, if it exists."""
+    """Return whether the version `sha256` is gone. `newest` has the newest one's number and SHA-256, if any."""
     if newest is None:
         return True
     _, newest_sha256 = newest

@@ -1,7 +1,10 @@
 """Runs several steps in one container.
 
 The container's main process is Pistage's step supervisor, which keeps the container alive and starts each command. The
-agent talks to the supervisor over one connection, the "channel".
+agent talks to the supervisor over one connection, the "channel". It carries several "links", each of which sends
+requests ("orders"), such as "write this secret file". `carry_out` sends orders and waits until they are done.
+
+A "context" is the plan's description of one container of a task.
 """
 
 from __future__ import annotations
@@ -49,12 +52,17 @@ class SharedContainer:
     """A long-running container that runs several commands of a task.
 
     The container is created when it is first needed: `image` returns the engine's description of its image, and
-    `create` creates it. The supervisor then creates `workdirs`, and makes them and the existing directories `own`
-    writable for the steps' `users`. The callback `marked` adds the prefix `=` to each of these directories that only
-    one user needs to write to.
+    `create` creates it.
 
-    A container that `starts_early` gets its directories only after the checkout. The method `started` therefore
-    promises only that the container runs. The method `opened` promises that it also has its directories.
+    The supervisor then prepares two lists of directories for the steps' `users` to write to: `workdirs`, which it
+    creates, and `own`, which already exist. The callback `marked` puts `=` in front of each path that only one user
+    needs to write to. The supervisor chooses the directory's permissions by that prefix.
+
+    A container that `starts_early` gets its directories only after the checkout. So there are three stages:
+
+    1. `started` makes sure that the container runs.
+    2. `opened` makes sure that it also has its directories.
+    3. `start` runs one command in it.
 
     Each command gets a random nonce, which is saved in the journal (`notebook`) before the command starts. A restarted
     agent uses the nonce to reattach to the command, so that no command runs twice. If the container has disappeared
@@ -175,6 +183,7 @@ class SharedContainer:
 
     def _command(self, container: str, command: StepCommand, nonce: str) -> SupervisedCommand:
         running = SupervisedCommand(DockerContainer(self._engine, container, self._user(command)), command.key, nonce)
+        # `running` calls this if the supervisor reports that it never received the command.
         running.relaunch = partial(self._launch, running, command)
         return running
 
@@ -183,6 +192,7 @@ class SharedContainer:
         self._image_config = image.get("Config") or {}
         workdirs = await self._with_marks(self._workdirs)
         owned = await self._with_marks(self._owned_directories)
+        # The user of all steps, "" for root, or a special value if the steps have different users.
         owner = owner_of(user or self._image_config.get("User") for user in self._users)
         # The supervisor's syntax is: init [--main KEY] OWNER WORKDIR... -- OWNED_DIRECTORY...
         arguments = [owner, *workdirs, "--", *owned]
@@ -195,13 +205,12 @@ class SharedContainer:
         spec = policy.ContainerSpec(
             image="", entrypoint=(supervisor.PATH, "init"), command=arguments, user="0", workdir="/"
         )
-        container = await self._create(spec)
-        # `_create` returns None if the container already exists. `is_inherited` means that the agent has restarted.
-        if container is None or self._notes.is_inherited:
-            container = await self._reattach_container(container)
+        created_id = await self._create(spec)  # None if the container already exists
+        if created_id is None or self._notes.is_inherited:  # `is_inherited` means that the agent has restarted
+            self.container = await self._reattach_container(fresh=created_id)
         else:
-            await self._start_container(container)
-        self.container = container
+            await self._start_container(created_id)
+            self.container = created_id
 
     async def _with_marks(self, directories: Sequence[str]) -> Sequence[str]:
         return await self._mark_private(directories) if self._mark_private else directories
@@ -231,7 +240,7 @@ class SharedContainer:
         `is_ready` adds the marker file that the supervisor normally writes once the container is ready for commands.
         """
         archive = supervisor.archive(self._engine.architecture, is_ready=is_ready)
-        await self._engine.unpack(container, without_padding(*others, archive))
+        await self._engine.unpack(container, without_padding(*others, archive))  # joined into one tar archive
         self._notes.write(_SUPERVISOR + self._name, supervisor.version())
 
     async def _reattach_container(self, fresh: str | None) -> str:
@@ -260,18 +269,21 @@ class SharedContainer:
 
     def _may_start(self, status: str, *, is_replacement: bool) -> bool:
         """Return whether a restarted agent may start a container that is not running."""
-        if self._directories_request:  # it started early, and has run no command
+        # The request is pending only for a container that `starts_early` and has run no command, so nothing is lost.
+        if self._directories_request:
             return True
         if status != "created":
             return False
         # It has never started. A replacement lacks whatever the earlier commands left in the original.
-        return not (is_replacement and self._has_run_commands())
+        lacks_earlier_changes = is_replacement and self._has_run_commands()
+        return not lacks_earlier_changes
 
     async def _launch(self, running: SupervisedCommand, command: StepCommand) -> None:
         config = self._image_config
         env = {**image_home(config), **command.env, **secret_paths(command), **script_variables(command)}
         argv = container_argv(command, config.get("Entrypoint") or (), config.get("Cmd") or ())
         files = list(archive_orders(command.archive)) if command.archive else []
+        # The orders in `files` are sent first. `command.launch` is a flag that records that the command may be running.
         await running.start(
             argv, env, workdir=command.workdir, stdin=command.input, before=files, launch=command.launch
         )

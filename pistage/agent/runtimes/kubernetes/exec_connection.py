@@ -8,8 +8,11 @@ stdin, stdout, stderr or the exit status.
 The "supervisor" is Pistage's program in the container, and `attend` is its subcommand that answers requests. An exec
 runs either one `attend`, or a "channel", which carries several `attend` processes over the same WebSocket.
 
-A link exchanges requests and framed responses with one `attend`. `turn_into` permanently switches the link to a "verb",
-which is another subcommand, such as `list` or `shell`. The output of a verb has no frames.
+A link is the connection to one `attend`, and has two phases:
+
+1. It sends requests ("orders") with `carry_out`, and reads framed responses with `next`.
+2. `turn_into` permanently switches it to a "verb", which is another subcommand, such as `list` or `shell`. The output
+   of a verb has no frames, and is read with `read_out` or `read`.
 
 The pod's "lease" is the time until which its commands may run without hearing from the agent. To renew the lease, a
 link sends a ping, receives the pod's clock as the reply, and sends back a new expiry time.
@@ -38,7 +41,7 @@ from pistage.agent.runtimes.supervisor.listed_files import SupervisorCommandOutp
 from pistage.core import limits
 
 SILENCE_S: Final = 20.0  # response timeout; an exec to an unreachable node hangs forever
-_VERB_SILENCE_S: Final = 120.0
+_VERB_SILENCE_S: Final = 120.0  # timeout for verbs, and also for large writes and waits for which no reply is due
 _MESSAGE_BYTES: Final = 256 * limits.KIB
 _STDIN: Final = b"\0"
 _STATUS: Final = 3  # the stream that carries the exec's exit status
@@ -51,7 +54,7 @@ class PodExec:
     """The streams of an exec, which runs a channel or a single `attend`. Implements `ShellPipes`."""
 
     def __init__(self, site: AgentNamespace, socket: aiohttp.ClientWebSocketResponse) -> None:
-        self._namespace = site
+        self._namespace = site  # the agent's Kubernetes namespace, which has the API client and runs background tasks
         self.socket = socket
         self._is_writing = False
         self._stderr = ""  # the end of stderr, as a suffix for errors
@@ -70,6 +73,7 @@ class PodExec:
     write = write_in
 
     async def read_out(self) -> SupervisorCommandOutput:
+        """Return the next piece of stdout or stderr. Raise `KubernetesGoneError` if the exec has ended."""
         while True:
             message = await self.socket.receive()
             if message.type is not aiohttp.WSMsgType.BINARY:
@@ -86,6 +90,7 @@ class PodExec:
             return SupervisorCommandOutput(stream, data)
 
     async def read(self) -> bytes:
+        """Return the next piece of stdout, skipping stderr."""
         while (output := await self.read_out()).stream != STDOUT:
             pass
         return output.data
@@ -108,7 +113,10 @@ class PodExec:
 class PodLink(SupervisorLink):
     """A connection to `attend` in a pod's container. Reading from it also renews the pod's lease.
 
-    If the container no longer runs commands, `on_over` receives the reason. `on_drop` must close `streams`.
+    If the supervisor reports that the container no longer runs commands (`OVER`), `on_over` receives the reason.
+    `on_drop` must close `streams`, and also their channel if `is_channel_silent` is set.
+
+    The base class buffers stdout in `_frames`, and calls `_fill` when `next` needs more of it.
     """
 
     def __init__(
@@ -138,6 +146,7 @@ class PodLink(SupervisorLink):
         await self.streams.write_in(data, partial(self._within, most_s))
 
     async def receive(self, most_s: float = _VERB_SILENCE_S) -> SupervisorCommandOutput:
+        """Return the next piece of stdout or stderr, bypassing the buffers. Wait at most `most_s`."""
         async with self._within(most_s):
             if (output := await self.streams.read_out()) is None:
                 raise KubernetesGoneError("its supervisor has exited")
@@ -147,13 +156,13 @@ class PodLink(SupervisorLink):
     async def _within(self, most_s: float) -> AsyncIterator[None]:
         """Limit a wait. Raise `KubernetesGoneError` after `most_s`, or as soon as the agent abandons the pod.
 
-        In that case, also record whether the whole channel has been silent. A working channel answers a ping during the
-        wait, even if this link's process is slow. So a channel that has received nothing at all is broken.
+        In both cases, also record whether the whole channel has been silent. A working channel answers a ping during
+        the wait, even if this link's process is slow. So a channel that has received nothing at all is broken.
         """
         channel = self.streams.channel if isinstance(self.streams, ChannelProcess) else None
         received_before = None if channel is None else channel.received_bytes
         try:
-            async with self._lease.patience(most_s) as wait:
+            async with self._lease.patience(most_s) as wait:  # an `asyncio.timeout` that the lease can expire early
                 yield
         finally:
             if wait.expired() and channel is not None and channel.received_bytes == received_before:
@@ -185,12 +194,12 @@ class PodLink(SupervisorLink):
         return found
 
     async def _take_ping_reply(self, clock: int) -> None:
-        """Mark the oldest ping as answered, and renew the pod's lease. `clock` is the uptime of the pod's node."""
+        """Mark the oldest ping as answered, and renew the pod's lease. The pod's `clock` is its node's uptime."""
         asked_at = self._pending_pings.popleft()
         if self._is_verb:  # a verb accepts no more requests
             return
         until = self._lease.renew(clock, asked_at=asked_at)
-        if until is not None:
+        if until is not None:  # None if the agent has stopped renewing the lease
             await self.write_in(order(SupervisorOrder.LEASE, until))
 
     async def _fill(self) -> None:
@@ -218,13 +227,14 @@ class PodLink(SupervisorLink):
                 self._stderr = (self._stderr + data)[-_STDERR_BYTES:]
 
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
+        """Switch the link to the subcommand `words`, and wait for the confirmation. `before` is sent first."""
         self._is_verb = True
         await self.write_in(before + order(SupervisorOrder.VERB, *words))
         while (await self.next()).kind is not SupervisorAnswer.VERB:
             pass
 
     async def read_out(self) -> SupervisorCommandOutput:
-        """Return the subcommand's next output, which has no frames in a pod."""
+        """Return the verb's next output, starting with whatever was buffered before the switch was confirmed."""
         if printed := self._frames.rest():
             return SupervisorCommandOutput(STDOUT, printed)
         return SupervisorCommandOutput(STDERR, self._stderr) if self._stderr else await self.receive()

@@ -1,14 +1,21 @@
 """The keys valid at each level (file, task, step) of both dialects, derived from the key table.
 
-In the YAML dialect, the levels are `DEFINITION` (the file), `GROUP` (a task) and `STEP`. In pipeline JSON, they are
-`PIPELINE`, `JSON_TASK` and `JSON_STEP`.
+The "dialects" are the two formats of a pipeline file: the usual YAML, and "pipeline JSON". Their levels are:
 
-A "setting" is a key that configures tasks or steps, such as `timeout`. Its declaration has a reader function,
-`KeySpec.read`. `ROOTS`, `TASKS` and `STEPS` are `KeyPlacement` flags that each cover one level in both dialects.
+    level   YAML         pipeline JSON   `KeyPlacement` flags for both
+    file    DEFINITION   PIPELINE        ROOTS
+    task    GROUP        JSON_TASK       TASKS
+    step    STEP         JSON_STEP       STEPS
+
+The flag `JSON` covers the levels of pipeline JSON. YAML also has two short forms, in which a file (`LEAF`) or a task
+(`SHORT_GROUP`) is written as a single step.
+
+A key's "reader" is the function that parses its value, `KeySpec.read`. A "setting" is a key that has a reader and
+configures tasks or steps, which inherit it. `timeout` is one. A key that sets a field of the whole plan is not.
 
 `level_of` builds a level from its name in messages and its keys. If two keys have the same name, the later one wins.
-Its two flags affect how an unknown key is reported. `has_work` marks a level that contains commands, as all levels here
-do. `is_pipeline` marks a level of pipeline JSON.
+`has_work` marks a level that contains commands, as all levels here do. An unknown key there can be an error instead of
+a warning. `is_pipeline` marks a level of pipeline JSON, so that hints use that dialect's names.
 """
 
 from __future__ import annotations
@@ -54,8 +61,11 @@ def _is_of_plan(key: KeySpec) -> bool:
 def _home_of(name: str) -> str:
     """Describe where the key `name` is valid, such as "a task or a step", for an error about a misplaced key.
 
-    The description normally lists the levels at which the key has a reader. If it has a reader at no level, or at all
-    of them, the result is the `home` text of the key's declaration, which is usually "".
+    The result depends on the levels at which the key has a reader:
+
+    - Only in a file: "the whole pipeline" (`WHOLE_DEFINITION`).
+    - Nowhere or everywhere: the readers imply no restriction, so the declaration's `home` text applies, usually "".
+    - Otherwise: a list of those levels.
     """
     level_names = {ROOTS: "a pipeline", TASKS: "a task", STEPS: "a step"}
     keys = [key for key in KEYS if key.name == name]  # the table may declare one name several times
@@ -73,7 +83,8 @@ DEFINITION: Final = level_of("a pipeline file", *_keys_at(KeyPlacement.DEFINITIO
 GROUP: Final = level_of("a task", *_keys_at(KeyPlacement.TASK), has_work=True)
 STEP: Final = level_of("a step", *_keys_at(KeyPlacement.STEP), has_work=True)
 #: A pipeline file that consists of a single step. It has the keys of a step and of a file, and a few keys of a task.
-#: For a name that a step and a file share, the file's declaration applies.
+#: For a name that a step and a file share, the file's declaration applies. `TASKS_KEYS` are left out because they list
+#: a file's tasks. `on` accepts both of its meanings: a file's Git events, and what a step does after a failure.
 LEAF: Final = level_of(
     "a pipeline file",
     *_keys_at(KeyPlacement.STEP, but=("from", "may_fail")),
@@ -100,12 +111,14 @@ WITH_CALL: Final = frozenset(
 #: Keys that apply to a whole run, and so cannot take effect in a called pipeline. Triggers and the title are omitted,
 #: because a call simply does not use them.
 OF_WHOLE_RUNS: Final = ("concurrency", "notify", "priority", "queue", "run_timeout")
-#: Keys that define what a step runs. `settings` and `build` count only if no key before them is present.
+#: Keys that define what a step runs. The keys named "settings" and "build" count only if the step has none of the keys
+#: that precede them in this tuple.
 COMMANDS: Final = ("dep", "run", "script", "command", "entrypoint", "settings", "build", "publish")
 
 PIPELINE: Final = level_of("a pipeline", *_keys_at(KeyPlacement.JSON_PIPELINE), has_work=True, is_pipeline=True)
 JSON_TASK: Final = level_of("a task", *_keys_at(KeyPlacement.JSON_TASK), has_work=True, is_pipeline=True)
 JSON_STEP: Final = level_of("a step", *_keys_at(KeyPlacement.JSON_STEP), has_work=True, is_pipeline=True)
+#: For each key of pipeline JSON that has alternative spellings: its name, followed by those spellings.
 PIPELINE_SPELLINGS: Final = spellings_of((*PIPELINE.declared, *JSON_TASK.declared, *JSON_STEP.declared))
 
 _LEVELS: Final = {
@@ -116,7 +129,7 @@ _LEVELS: Final = {
     KeyPlacement.JSON_TASK: JSON_TASK,
     KeyPlacement.JSON_STEP: JSON_STEP,
 }
-#: The settings of each level: the keys that have a reader and whose values tasks and steps inherit.
+#: The settings of each level.
 SETTINGS_AT: Final[Mapping[KeyPlacement, tuple[KeySpec, ...]]] = {
     place: _settings_of(level) for place, level in _LEVELS.items()
 }
@@ -127,8 +140,8 @@ OF_PLAN: Final[Mapping[str, tuple[KeySpec, ...]]] = {
     "pistages": tuple(filter(_is_of_plan, DEFINITION.declared)),
     "pipeline": tuple(filter(_is_of_plan, PIPELINE.declared)),
 }
-#: The levels at which each key is valid. The readers get this through `LintReport`, because importing the key table
-#: would be circular.
+#: The levels at which each key is valid. Reader functions get this through `LintReport`. They cannot import it,
+#: because the key table imports them.
 #:
 #: - `level` names the first of file, task and step that accepts the key.
 #: - `only` describes all its levels, as in "a task or a step". If it is set, the key is misplaced anywhere else.

@@ -2,6 +2,12 @@
 
 The "root file" is the file that is run. It can use another pipeline in two ways. A task's `call` adds that pipeline's
 tasks to the run, and a step's `dep` inserts its steps into the calling task.
+
+For example, if the root file calls `ci`, and a step in `ci` has `dep: lint`, then `lint` has the `chain` ("ci", "lint")
+and the `call.depth` 1. The tasks of `ci` are the "members" of the call.
+
+The key `on` has two meanings. In a file, it lists the Git events that start a run. In a step, it lists the scripts that
+run after a failure ("failure hooks" or "reactions"). In a parsed file, `groups` are its tasks.
 """
 
 from __future__ import annotations
@@ -30,20 +36,22 @@ _NO_REACTIONS = FailureHooks()
 class EnclosingCall(Frozen):
     """What the tasks of a pipeline get from the `call` that adds them. The defaults describe the root file."""
 
-    name: str = ""
-    depth: int = 0
-    needs: tuple[str, ...] = ()
-    files: tuple[FilesFrom, ...] = ()
-    paths: NameFilter | None = None
+    name: str = ""  # the full name of the calling task
+    depth: int = 0  # the number of nested `call` keys that lead here; `dep` does not count
+    needs: tuple[str, ...] = ()  # the dependencies of the calling task
+    files: tuple[FilesFrom, ...] = ()  # the artifacts that the calling task and its own callers ask for
+    paths: NameFilter | None = None  # the calling task's `paths` filter, if it has one
     checkout: Checkout | None = Checkout()
-    has_events: bool = False  # a caller has events in `on`, so failures are not retried by default
-    is_template: bool = False  # the tasks are copied for each item of the call's matrix, once the run knows the items
+    has_events: bool = False  # Git events start one of the calling files, which turns off the default retry
+    # The members are planned once, as a model. The run copies them for each item of the call's matrix, once it knows
+    # the items. This has nothing to do with `{{ }}` templates.
+    is_template: bool = False
 
     def needs_of_member(self, declared: Sequence[str]) -> tuple[str, ...]:
         """Return the dependencies of a task of the called pipeline, given those that it declares.
 
         A task that declares no dependencies inherits those of the call. With `is_template`, every task inherits them
-        in addition to its own, because every task is copied with the values of a matrix item.
+        in addition to its own. Each copy uses the values of a matrix item, which may come from those dependencies.
         """
         if self.is_template or not declared:
             return (*declared, *self.needs)
@@ -57,14 +65,18 @@ class CallSite(Frozen):
     The file is either the one being run, or a pipeline that `call` or `dep` names. Each call has its own context, so
     two calls of the same action do not affect each other.
 
-    Settings such as `env` come from three places. `own` is written in this file, `beside` is written beside the `dep`
-    in the calling step, and `far` is written farther out, in the caller's task or file.
+    Settings such as `env` come from these places, from the highest precedence to the lowest:
+
+    1. `beside`: the calling step, beside its `dep`.
+    2. The step and the task in this file. They are not part of the context.
+    3. `own`: the top level of this file.
+    4. `far`: the caller's task and file.
     """
 
     definition: Definition
     scope: Scope
-    far: SharedSettings = _NO_SETTINGS  # settings of the caller's task and file, which have the lowest precedence
-    own: SharedSettings = _NO_SETTINGS  # the file's own settings, filled in by `Expander.settled`
+    far: SharedSettings = _NO_SETTINGS
+    own: SharedSettings = _NO_SETTINGS  # empty until the expansion of the file begins
     chain: tuple[str, ...] = ()  # the names in each `call` or `dep` that leads here, outermost first
     images: InheritedImages = _NO_IMAGES
     beside: SharedSettings = _NO_SETTINGS  # settings on the calling `dep` step
@@ -72,7 +84,7 @@ class CallSite(Frozen):
     entry: PreviousContainer | None = None  # the container of the step before the `dep`
     skip_reason: str | None = None
     conditions: tuple[RuntimeString, ...] = ()  # runtime conditions of the calling steps and of the action itself
-    when: When | None = None
+    when: When | None = None  # not an expression like `conditions`, but `success`, `failure` or `always`
     is_file: bool = False  # a file of a repository, not an action
     caller: tuple[DocumentReport, SourcePosition] | None = None  # the step in the root file that led to this call
     call: EnclosingCall = EnclosingCall()
@@ -93,18 +105,19 @@ class CallSite(Frozen):
 
     @property
     def title(self) -> str | None:
-        """Return the display name of the called action or file, or None for the root."""
+        """Return the display name of the called action or file, or None for the file that is run."""
         if not self.chain:
             return None
         return self.chain[-1] if self.is_file else self.definition.name
 
     @property
     def is_alone(self) -> bool:
-        """Return whether this is a `dep` whose caller leaves the action alone, and so cannot read the action's secrets.
+        """Return whether this is a `dep` whose caller passes in nothing with which it could read the action's secrets.
 
         The caller may pass parameters, resources and time limits, but not an image, for example.
         """
-        return not self.is_root and not self.given_by_caller
+        is_dep = not self.is_root
+        return is_dep and not self.given_by_caller
 
     @property
     def given_by_caller(self) -> str:
@@ -126,7 +139,8 @@ class CallSite(Frozen):
         module removes the label later if the action's caller could read the secret, for example through a shared
         container.
         """
-        return settings if not self.chain or self.is_file else settings.asked_by(self.chain[-1])
+        is_action = bool(self.chain) and not self.is_file
+        return settings.asked_by(self.chain[-1]) if is_action else settings
 
 
 def has_own_images(definition: Definition, actions_with_images: Collection[str]) -> bool:

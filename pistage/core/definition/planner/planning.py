@@ -1,6 +1,13 @@
 """Planner entry points: `build_plan` turns a file into a plan, and `lint_pipeline` checks it without parameters.
 
-Four groups of options control `build_plan`.
+Terms:
+
+- A "slip" is a probable mistake, such as a misspelled key. It is an error in a new file, and a warning in a stored one.
+- A `todo` is a key that marks what `pistage import` could not convert. It makes its task fail.
+- A "remote run" runs a user's uploaded working tree on the cluster.
+- Some imported names, such as `plan_groups`, call a task a "group". `uses` is the older name of the key `tasks`.
+
+Four kinds of options control `build_plan`.
 
 The run and its environment:
 
@@ -9,20 +16,21 @@ The run and its environment:
 - `default_image` is for steps without an image. If it is "", those steps need an agent without containers.
 - `scheduled` is the run's logical date. Without it, `now_ms` is used (see `_Planner.dated`).
 - `upstream` is the value of `.after`, for a run that an `after` trigger starts.
+- `parse` turns YAML text into a tree, and may cache it. `bytes_max` limits the size of the file.
 
 How strictly the file is checked:
 
-- `is_stored`: the file was already accepted, so probable mistakes in it are only warnings.
-- `is_unattended`: probable mistakes in the parameters are only warnings too.
-- `rejects_unknown_keys`: ignored keys count as probable mistakes, as in a strict project.
+- `is_stored`: the file was already accepted, so slips in it are only warnings.
+- `is_unattended`: a trigger starts the run, so slips in both the file and the parameters are only warnings.
+- `rejects_unknown_keys`: ignored keys count as slips, as in a strict project.
 - `check_import` reports on a file of GitHub Actions or GitLab CI. The converters are not part of `core`, so callers
   that show diagnostics pass `pistage.importers.diagnostics.check_import`.
 
 Compatibility with older masters:
 
 - `may_share`: store shared parameters once per task. Without it, every released version can read the plan.
-- `has_caption`: add the run's caption, which needs masters of version 5.
-- `marks_computed_lists`: keep `Matrix.computed`, which needs masters of version 8.
+- `has_caption`: add the title and parameters that lists of runs show, which needs masters of version 5.
+- `marks_computed_lists`: record which matrix lists a template or `exclude` may shrink, which needs version 8.
 - `has_parameters`: add the parameters that downstream runs read, which needs masters of version 7.
 - `knows_approvals`: every master supports approvals. Otherwise an approval is an error.
 - `may_refuse_tasks`: every master can fail a single task. Otherwise a `todo` is an error.
@@ -191,9 +199,9 @@ def build_plan(
     """Plan a pipeline file. Raise PistageError `invalid`, with all diagnostics in its details, if it has errors.
 
     The module docstring describes the options for the run, strictness, older masters and secrets. With a `commit`,
-    `text` is its file `commit.git.file`, and probable mistakes are always errors. The plan gets the Git context and its
-    tasks get a checkout. The event is not matched against `on`. Set `has_fingerprints` so that `with_skips` can apply
-    the file's path filters later.
+    `text` is its file `commit.git.file`, and slips are always errors. The plan gets the Git context and its tasks get a
+    checkout. The event is not matched against `on`. `has_fingerprints` adds a hash of each task's definition, which
+    `path_filters.with_skips` needs later to skip the tasks that have not changed.
     """
     forgives_mistakes = (is_stored or is_unattended) and commit is None
     lint_report = LintReport(is_stored=forgives_mistakes, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
@@ -338,7 +346,7 @@ class _Planner:
         self.now_ms = _NO_TIME  # the current time, if it serves as the run's logical date
         self.foreign: frozenset[str] = frozenset()
         self.knows_approvals = True
-        self.check_import: ImportCheck = suggest_import
+        self.check_import: ImportCheck = suggest_import  # see the module docstring for this and the options above
         self.is_cut = False  # a result: the pass stopped at the error limit
         self.renderer = Renderer(is_strict)
         self.library = Library(actions, lint_report, is_strict, languages=languages)
@@ -361,7 +369,7 @@ class _Planner:
         """Restrict the planner to what every master of the cluster supports."""
         self.renderer.may_share = may_share
         self.knows_approvals = knows_approvals
-        self.lint_report.defers_todos = may_refuse_tasks
+        self.lint_report.defers_todos = may_refuse_tasks  # a `todo` then fails only its task, during the run
 
     def set_secret_rules(
         self,
@@ -388,6 +396,7 @@ class _Planner:
         if self.library.commit is not None:
             self.renderer.is_manual = self.library.commit.git.as_seen.event is GitEvent.MANUAL
         else:
+            # With `keeps_parameters`, the file is planned to check a trigger that will store these parameters.
             is_triggered = self._is_unattended or self.renderer.keeps_parameters or scheduled
             self.renderer.is_manual = not is_triggered
         # A scheduled run is the latest as long as the schedule's next time has not come yet.
@@ -404,12 +413,14 @@ class _Planner:
         """
         try:
             # `may_be_foreign`: also read another CI tool's file, even if it uses YAML features that Pistage rejects.
+            # It has nothing to do with `foreign` parameters.
             self.document = read_document(
                 text, self.lint_report, bytes_max=self._bytes_max, may_be_foreign=True, parse=self.library.parse
             )
             if self.document is None:
                 return None
             report = self.lint_report.for_document()
+            # Tasks outside the key `tasks` are reported and moved there, so that the check can continue.
             root = with_tasks_key(self.document.root, report, is_of_commit=self.library.commit is not None)
             self._note_name(root)
             self.library.root_text = text
@@ -442,7 +453,7 @@ class _Planner:
         a manual run of a file that has a schedule always gets the date, since scripts inside container images may read
         the date from environment variables.
         """
-        is_dated = self.renderer.is_dated or names_schedule(plan)
+        is_dated = self.renderer.is_dated or names_schedule(plan)  # the latter finds PISTAGE_SCHEDULE_* in steps
         is_manual_run_of_schedule = self.now_ms != _NO_TIME and bool(self.schedules)
         return replace(plan, scheduled=self.renderer.time) if is_dated or is_manual_run_of_schedule else plan
 
@@ -465,7 +476,7 @@ class _Planner:
                 _plan_fields(draft.without("notify"), report, "pistages")  # other tools have a `notify` of their own
                 # The draft is planned only to report its problems.
                 parts = self._parts_of_pistages(draft, report, Scope())
-                check_legs(parts.tasks if parts else (), {}, report, tries_values=False)
+                check_legs(parts.tasks if parts else (), places={}, report=report, tries_values=False)
         finally:
             self.lint_report.sort()
 
@@ -489,7 +500,7 @@ class _Planner:
         triggers = None
         is_already_stored = report.forgives_slips  # such a file is not taken for a repository's because of its `on`
         if self.dialect == "pistages" and not is_already_stored:
-            triggers, _ = parts_of_on(root)
+            triggers, _failure_hooks = parts_of_on(root)
         # Without a commit, only lint concludes from the triggers in `on` that the file belongs to a repository.
         is_lint_with_triggers = not is_strict and triggers is not None
         if commit is None and not is_lint_with_triggers:
@@ -510,7 +521,9 @@ class _Planner:
         `.schedule` gives templates the date and time that a run is for. In lint, the value stays unknown.
         """
         if self.renderer.is_strict and self.renderer.time is None:
-            found = schedules_field(LintReport().for_document(), root.get("schedule"), "", has_group=False)
+            # Only the time zone matters here. Errors are reported later, when the schedules are read in full.
+            discarded_report = LintReport().for_document()
+            found = schedules_field(discarded_report, root.get("schedule"), name="", has_group=False)
             first_schedule = next(iter(found.values()), None)  # if there is one, it supplies the time zone
             self.renderer.time = logical_time(first_schedule, self.now_ms)
 
@@ -528,7 +541,10 @@ class _Planner:
         return Scope(entries, open_names=self.foreign)
 
     def _given_parameter(self, name: str, value: object) -> ScopedParameter:
-        """Convert a parameter of the run, and record who supplied it for the check of script injection."""
+        """Convert a parameter of the run, and record who supplied it for the check of script injection.
+
+        `STRANGER` stands for a webhook payload or a user with the runner role, and `STARTER` for an editor.
+        """
         given = given_value(value)
         if name in self.foreign:
             # In a repository's file, also mark the value as free text, so that it cannot be used to select code.
@@ -572,8 +588,10 @@ class _Planner:
         self._warn_if_on_has_no_effect(root, report)
         self._warn_if_never_started(root, report, commit)
         check_scheduled(definition.inputs, root.get("schedule"), report, self.renderer)
-        group = parts.concurrency
-        schedules = schedules_field(report, root.get("schedule"), self.name or "", has_group=bool(group), group=group)
+        concurrency = parts.concurrency
+        schedules = schedules_field(
+            report, root.get("schedule"), name=self.name or "", has_group=bool(concurrency), group=concurrency
+        )
         return replace(parts, schedules=schedules)
 
     def _skip_all_if_unchanged(self, parts: PlanParts, events: Events | None, commit: Commit | None) -> PlanParts:
@@ -608,6 +626,7 @@ class _Planner:
         fields = _plan_fields(root, report, dialect)
         if len(parts.tasks) > limits.PLAN_TASKS_MAX:
             report.error(root, "plan-too-large", f"the plan has more than {limits.PLAN_TASKS_MAX} tasks", "split it up")
+        # A task that needs a skipped task also waits for the dependencies of that task.
         tasks = with_needs_past_skipped(self._skip_before_start(parts, start, at, report))
         if self.lint_report.errors or self.dialect is None:
             return None
@@ -648,7 +667,7 @@ class _Planner:
         check_agent_labels(plan.tasks, report, root, is_certain=self.renderer.is_strict or not has_unknowns)
         check_approvals(plan, report, root, are_known=self.knows_approvals)
         check_deployments(plan, report, root)
-        self.renderer.scripts.refuse_chosen_images(plan)
+        self.renderer.scripts.refuse_chosen_images(plan)  # images whose publisher an untrusted parameter selects
         if sparse_size(plan) > limits.PLAN_BYTES_MAX:
             report.error(
                 root, "plan-too-large", f"the plan is larger than {limits.PLAN_BYTES_MAX} bytes", "split it up"
@@ -659,9 +678,10 @@ class _Planner:
 
         In lint, if all parameters are known, also render the templates with the values of each job.
         """
-        groups = root.get(tasks_key_of(root) or "uses")
+        tasks_node = root.get(tasks_key_of(root) or "uses")
+        task_positions = tasks_node.keys if isinstance(tasks_node, MapNode) else {}
         tries_values = not self.renderer.is_strict and not self.renderer.needed
-        check_legs(tasks, groups.keys if isinstance(groups, MapNode) else {}, report, tries_values=tries_values)
+        check_legs(tasks, task_positions, report, tries_values=tries_values)
 
     def _skip_before_start(
         self, parts: PlanParts, start: str | None, at: SourcePosition, report: DocumentReport
@@ -708,6 +728,7 @@ def _without_labels_if_skipped(task: Task) -> Task:
 def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
     """Finish a plan: settle its optional secrets, restrict it if a parameter injects code, and add fingerprints.
 
+    Settling makes an optional secret required if the task may get it, and otherwise an empty variable.
     The fingerprints are hashes with which path filters detect the tasks whose definition has changed.
     """
     plan = settle_optional_secrets(plan, actions, planner.lint_report.for_document())
@@ -722,7 +743,8 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
 def _restricted_if_injected(planner: _Planner, plan: Plan, actions: Actions) -> Plan:
     """Take away the secrets that are restricted to an action if a parameter supplied to the run injects code.
 
-    A parameter injects code if it becomes shell syntax or selects an image.
+    A parameter injects code if it becomes shell syntax or selects an image. Values from the `CALLER` do not count here,
+    because they are not supplied to the run: the file itself passes them to an action, in `with`.
     """
     injected = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)
     if injected is None:
@@ -795,7 +817,7 @@ def _has_no_start(root: MapNode, commit: Commit) -> bool:
     """
     if root.get("inputs") is None:
         return False
-    triggers, _ = parts_of_on(root)
+    triggers, _failure_hooks = parts_of_on(root)
     if triggers is not None or root.get("schedule") is not None:
         return False
     file = commit.git.file

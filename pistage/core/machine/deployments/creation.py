@@ -1,12 +1,20 @@
 """Creates the deployment records of new runs, retries and rollbacks.
 
+A deployment's "tests" are the tasks that depend on it, up to the next deployment. In the chain staging -> smoke ->
+production, `smoke` tests `staging`. A test must not run once a later deployment to that environment has begun, which
+"replaces" the one that it tests. A "retirement" is a deployment that removes a preview environment.
+
 These columns of `deployment` matter here:
 
 - `age` orders the deployments of an environment. A greater value is newer.
 - `contents` is a digest of what the task receives, or "" if that is unknown. `watched_contents` covers only the files
-  in the task's `paths`. Deployments with the same contents have the same `release`.
+  in the task's `paths`.
+- `release` identifies what is deployed. It starts as the deployment's own id. Another module later changes it to the
+  release of an earlier deployment with the same contents, if there is one.
+- `scope` says whose environment it is, because several repositories can each have one of the same name.
 - `is_protected` means that it started from the default branch, or that the environment's rule allowed it.
-- `tests` lists the later tasks of the run that test the deployment.
+- `is_stale` means that the leader must decide whether it may run, and `problem` says why the leader could not.
+- `tests` lists the positions of its tests. It is NULL if there are none, or if the deployment has been replaced.
 
 The state `kept` means that a run relies on an earlier deployment instead of repeating it. The column `is_kept` is
 unrelated: it protects a run from deletion.
@@ -30,7 +38,8 @@ from pistage.errors import Code, PistageError
 #: Inserts a deployment with the next free id.
 #: - If `:age` or `:release` is NULL, that column gets the new id.
 #: - `started_by` is normally the run's owner. If the closing of a pull request has started the run, it is text such as
-#:   "pull request 7". That does not apply to a retry, or to a run that was started through the API.
+#:   "pull request 7". That does not apply to a retry, or to a run that was started through the API. The `started_by`
+#:   inside `IIF` is a different column, that of `run`, which describes the run's trigger as JSON.
 #: - The literals `0, 0, ''` are `is_stale`, `is_kept` and `problem`, and the last `''` is `reason`.
 _ADD: Final = """
 INSERT INTO deployment (id, run_id, position, project, environment, state, age, release, is_rollback, is_protected,
@@ -50,11 +59,19 @@ WHERE run_id = (SELECT id FROM run WHERE id = ?1 AND retry_of IS NULL AND git_ev
 """
 _UNKNOWN_CONTENTS: Final = {"contents": "", "watched_contents": ""}
 #: The parameters of `_ADD` for a deployment that is not a copy of an earlier one.
-_FIRST: Final = {"age": None, "release": None, "is_rollback": 0, "is_protected": 0, "scope": "", **_UNKNOWN_CONTENTS}
+_NOT_A_COPY: Final = {
+    "age": None,
+    "release": None,
+    "is_rollback": 0,
+    "is_protected": 0,
+    "scope": "",
+    **_UNKNOWN_CONTENTS,
+}
 #: The columns that a retry reads from the original run's deployments.
-_COPIED: Final = ("position", "task", "environment", "state", "is_retirement", *_FIRST)
+_COPIED: Final = ("position", "task", "environment", "state", "is_retirement", *_NOT_A_COPY)
 _OF_RUN: Final = f"SELECT {', '.join(_COPIED)} FROM deployment WHERE run_id = ? ORDER BY position"
 #: Selects the title of an unfinished rollback, given a run of the same project, an environment and its scope.
+#: `WAITING` lists the states in which a deployment waits only for its environment or for approvals.
 _OPEN_ROLLBACK: Final = f"""
 SELECT pipeline || '#' || number FROM deployment
 WHERE project = (SELECT project FROM run WHERE id = ?) AND environment = ? AND scope = ? AND is_rollback
@@ -65,7 +82,8 @@ _MAY_FAIL_AGAIN: Final = """
 UPDATE task SET may_fail = IIF(json_valid(spec), NULLIF(json_extract(spec, '$.may_fail'), 0), NULL)
 WHERE run_id = ? AND position = ?
 """
-#: Finds the task with a run id and a name, or one of its matrix jobs, if its deployment has been replaced.
+#: Returns a row if a task's deployment has been replaced. `own` is the task with the given run id and name. `task` is
+#: that same row, or one of its matrix jobs. `IS_REPLACED` tests whether a later deployment than that of `task` began.
 _IS_TASK_REPLACED: Final = f"""
 SELECT 1 FROM task AS own JOIN task ON task.run_id = own.run_id AND own.position IN (task.position, task.leg_of)
 WHERE own.run_id = ? AND own.name = ? AND {IS_REPLACED}
@@ -94,17 +112,15 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
             continue
         about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
         state = DeploymentState.KEPT if task.name in kept else DeploymentState.PLANNED
-        tx.db.execute(_ADD, _FIRST | about | {"state": state, "is_retirement": task.is_retirement})
+        tx.db.execute(_ADD, _NOT_A_COPY | about | {"state": state, "is_retirement": task.is_retirement})
         _attach_to_environment(tx, (run_id, position))
         note_pusher(tx, run_id, plan.git.sender if plan.git else "")
 
 
 def _attach_to_environment(tx: Transaction, task_id: tuple[str, int]) -> None:
-    """Point a new deployment at the environment that its repository uses under the name in `deploys`.
-
-    If a rollback has paused that environment, a retirement or a deployment that a person started may pass the pause.
-    """
+    """Set a new deployment's `scope` to that of the environment which its repository uses for the name in `deploys`."""
     environment_scopes.assign(tx, task_id)
+    # A rollback pauses its environment. This lets a retirement, or a deployment that a person started, pass the pause.
     note_created(tx, task_id)
 
 
@@ -138,6 +154,7 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
     for row in rows:
         key = TaskKey(command.run_id, row["position"], row["task"])
         is_target = row["environment"] == target
+        # `command.kept` names the tasks whose results the retry takes over from the original run.
         is_carried_over = key.name in command.kept or tx.db.execute(_IS_SKIPPED, key.id).fetchone() is not None
         state = DeploymentState.KEPT if is_carried_over else DeploymentState.PLANNED
         age = None if command.rolls_back and is_target else row["age"]  # None makes it the newest
@@ -157,12 +174,13 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
 
 
 def tie_tests_to_kept(tx: Transaction, run_id: str, plan: Plan) -> list[TaskKey]:
-    """Tie the tests of a new run to the deployments that it carries over from a retried run, or skips with `paths`.
+    """Fill in the column `tests` for a new run's deployments in the state `kept`.
 
     Return the unfinished tests whose deployment has already been replaced. The caller must keep them from running.
     """
     origins = {one.task: one.relies_on for one in plan.fingerprints}
     stale = set[TaskKey]()
+    # `record_for_kept` writes the column, and returns the deployments that have an unfinished test.
     for key in deployment_tests.record_for_kept(tx, run_id):
         # The run that has the deployment: an earlier one if `paths` skips the task, and otherwise this retry.
         origin = origins.get(key.name) or run_id

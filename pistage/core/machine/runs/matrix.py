@@ -9,6 +9,11 @@ The matrix and its jobs are rows of `task`, in which these columns matter:
 - `spec` is the task's plan, and `demand` is what the task requires of an agent. Both are JSON.
 - `may_fail` is 1 if the task itself may fail, and 2 if only the call around it may. Within a matrix, only 1 counts.
   The queries therefore select `may_fail IS 1`.
+- `wait_until` is set while the task's key `wait` delays it. The task is still pending then.
+- `kept_from` and `kept_position` point to the task of an earlier run whose result this task takes over.
+
+Jobs normally share the plan of their matrix. If the planner made several plans for them ("variants"), or their step
+names contain matrix values, `job_plans` gives each job a `spec` of its own.
 """
 
 from __future__ import annotations
@@ -42,7 +47,11 @@ MATRIX_NAME: Final = """
 #: SQL expression for queries on `task`: the run and position that hold the task's attempts and artifacts. For a task
 #: that was carried over or reused, these are the original task's.
 ORIGINAL_TASK: Final = "(COALESCE(task.kept_from, task.run_id), COALESCE(task.kept_position, task.position))"
-# Creates a job as a copy of its matrix's row. Its `spec` is empty, so that it uses the matrix's plan (see `SPEC`).
+# Creates a job as a copy of its matrix's row, which is at the position `:matrix`. A column is copied unchanged unless
+# it gets a named parameter or one of these values:
+# - `0, 0, '{}'` reset `ready_at`, `attempts` and `failures`.
+# - The matrix's own `position` becomes the job's `leg_of`.
+# - The last `''` is `spec`. It is empty, so that the job uses the matrix's plan (see `SPEC`).
 _MAKE: Final = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes, demand,
                   queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, ready_at, attempts,
@@ -52,18 +61,22 @@ SELECT run_id, :position, :name, :state, :reason, needs, run_when, :is_skipped, 
        position, call_of, :may_fail, reuse_state, volume_loss, slot, ''
 FROM task WHERE run_id = :run_id AND position = :matrix
 """
-# Stores the values of a job's runtime expressions (`late`), and its matrix values (`matrix`).
+# Stores the values of a job's runtime expressions (`late`, from `leg.values`) and its matrix values (`matrix`, from
+# `leg.matrix`). The job has no outputs yet.
 _KEEP_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"
 _TAKEN: Final = "SELECT name, position FROM task WHERE run_id = ?"
-# What a task's demand takes from its run: the commit, the event, whether it needs the agent feature `dates`, and
-# whether the run is remote.
+# Selects four facts from which a task's demand is computed again:
+# - the run's commit, and its Git event;
+# - whether the current demand lists `dates`, the agent feature that provides variables with the run's logical date;
+# - whether the run is remote, which means that it runs a user's uploaded working tree.
 _OF_RUN: Final = f"""
 SELECT git_commit, git_event,
   EXISTS (SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{{}}'), '$.features') WHERE value = 'dates'),
   {IS_REMOTE}
 FROM task JOIN run ON run.id = run_id WHERE run_id = ? AND position = ?
 """
-# Selects the task itself, and the tasks that must run on the same agent (its `gang`) except for matrix jobs.
+# Selects the plans of a task and its `gang`, the tasks that must run on the same agent. Since AND binds tighter than
+# OR, `other` is either the task itself, or a member of its gang that is not a matrix job.
 _SPECS_OF_GANG: Final = """
 SELECT other.position, other.spec FROM task JOIN task AS other
 ON other.run_id = task.run_id AND (other.position = task.position OR other.gang = task.gang AND other.leg_of IS NULL)
@@ -77,8 +90,8 @@ SELECT matrix.position, matrix.name, matrix.fails_fast, leg.may_fail IS 1,
 FROM task AS leg JOIN task AS matrix ON matrix.run_id = leg.run_id AND matrix.position = leg.leg_of
 WHERE leg.run_id = ? AND leg.position = ?
 """
-# How many more jobs of a matrix may start: its limit, minus the jobs that are queued or running, minus those in a
-# `wait`.
+# How many more jobs of a matrix may start: its limit, minus the jobs that are queued or running, minus the pending
+# jobs whose `wait` has begun.
 _ROOM: Final = """
 SELECT matrix.legs_max
   - (SELECT COUNT(*) FROM task
@@ -118,7 +131,8 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
     demand_of = _Demands(tx.db, key)
     matrix_may_fail = demand_of.may_fail
     first_position = max(taken.values()) + 1
-    if (own_plans := job_plans.rows_of(tx, key, legs, first_position)) is None:
+    own_plans = job_plans.rows_of(tx, key, legs, first_position)  # empty if the jobs share the plan of their matrix
+    if own_plans is None:
         return "the plans of its jobs are too large: read $PISTAGE_MATRIX_NAME in scripts, instead of '.matrix'"
     rows = []
     values = []
@@ -143,7 +157,7 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
         )
         values.append((key.run_id, position, codec.canonical_json(leg.values), leg.matrix))
     tx.db.executemany(_MAKE, rows)
-    tx.db.executemany(job_plans.SET, own_plans)
+    tx.db.executemany(job_plans.SET, own_plans)  # gives the new rows their own plans, if they have any
     tx.db.executemany(_KEEP_VALUES, values)
     last_passes.trim(tx, key)  # limits how many records of the jobs' last successful runs this matrix keeps
     tx.record(key.run_id, "legs_made", task=key.name, count=len(legs))
@@ -209,7 +223,8 @@ def matrix_of(tx: Transaction, leg: TaskKey) -> tuple[TaskKey, bool, bool] | Non
     if row is None:
         return None
     position, name, fails_fast, may_fail, is_open = row
-    return TaskKey(leg.run_id, position, name), bool(fails_fast) and not may_fail, bool(is_open)
+    failure_cancels_others = bool(fails_fast) and not may_fail
+    return TaskKey(leg.run_id, position, name), failure_cancels_others, bool(is_open)
 
 
 def end_of(tx: Transaction, matrix: TaskKey) -> tuple[State, Reason | str] | None:

@@ -5,6 +5,13 @@ repetition if any of them is still remembered.
 
 A webhook runs the pipeline file whose text is its `source`, or else the registered action `action`. Its `fence` is the
 log index of its last change, so that a delivery that was checked against older settings is rejected.
+
+Whoever knows a webhook's signing secret can start runs. The webhook therefore works only while all these users keep
+their role: its owner, and the users in its column `known_by`. For example, if Ada sets up a webhook and Bob then
+updates it without a new secret, Bob is the owner and `known_by` lists Ada.
+
+Masters record `known_by` from command version 5 (`OFFBOARDING_SINCE`). From version 6 (`ENVIRONMENT_RULES_SINCE`), it
+also has the users who created the API token with which the owner made the request.
 """
 
 from __future__ import annotations
@@ -41,8 +48,8 @@ _CHANGE = """
 UPDATE webhook
 SET owner = ?, fence = ?, at = ?, spec = ?, action = ?, secret = COALESCE(?, secret), source = ? WHERE id = ?
 """
-_KNOWN = "SELECT project, name, owner, fence, spec, source, known_by FROM webhook WHERE id = ?"
-_FENCE_COLUMN: Final = 3  # in a row of `_KNOWN`
+_WEBHOOK_BY_ID = "SELECT project, name, owner, fence, spec, source, known_by FROM webhook WHERE id = ?"
+_FENCE_COLUMN: Final = 3  # the index of `fence` in that row
 # Selects the run of an earlier delivery. The parameters are the webhook's id, the new delivery's keys as a JSON list,
 # and the current time. A key is remembered up to the time `until`.
 _EARLIER = """
@@ -59,6 +66,7 @@ _FORGET = """
 DELETE FROM webhook_delivery WHERE (webhook_id, key) IN (
   SELECT webhook_id, key FROM webhook_delivery WHERE until < ? ORDER BY until, webhook_id, key LIMIT ?)
 """
+# The cluster's limit on the number of webhooks, which all projects share. `things` and `verb` are for error messages.
 _LIMIT: Final = SharedLimit(rows="webhook", things="webhooks", verb="webhook")
 
 
@@ -89,8 +97,8 @@ def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
         return {"is_new": False}
     _LIMIT.refuse_unless_room(tx, command.project, most=limits.WEBHOOKS_MAX)
     created_at = tx.at
-    head = (command.id, command.project, command.name, command.owner, fence, created_at, tx.at)
-    tx.db.execute(_INSERT, (*head, spec, command.action, secret, command.source))
+    identity = (command.id, command.project, command.name, command.owner, fence, created_at, tx.at)
+    tx.db.execute(_INSERT, (*identity, spec, command.action, secret, command.source))
     if _tracks_token_creators(tx):
         _note_who_knows(tx, command, command.id, is_renewed=True)
     return {"is_new": True}
@@ -99,14 +107,14 @@ def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
 def _note_who_knows(tx: Transaction, command: c.PutWebhook, webhook_id: str, *, is_renewed: bool) -> None:
     """Record in the column `known_by` which users know a webhook's secret, besides its owner.
 
-    These are the creators of the API token that set up the webhook (`command.known_by`), and the earlier owners. They
-    know the secret until it is replaced (`is_renewed`). Until then, the webhook stops if one of them loses their role.
+    `is_renewed` means that the command sets a new secret. `command.known_by` lists the users, apart from the new owner,
+    who created the request's API token or have seen that new secret.
     """
     if command_version(tx.db) < versions.OFFBOARDING_SINCE:  # some master is too old to record this
         return
     owner, known_by = tx.db.execute("SELECT owner, known_by FROM webhook WHERE id = ?", (webhook_id,)).fetchone()
     creators = command.known_by if _tracks_token_creators(tx) else ()
-    if is_renewed:  # start a new list; `command.known_by` then also has those who have seen the new secret
+    if is_renewed:  # knowing the old secret no longer matters, so start a new list
         known_by = rows.known_by_column(command.known_by)
     elif owner != command.owner or creators:  # the secret stays, so add to those who already know it
         holders = {*rows.credential_holders(owner, known_by), *creators}
@@ -122,10 +130,12 @@ def _tracks_token_creators(tx: Transaction) -> bool:
 def _put_secret(tx: Transaction, command: c.PutWebhook, *, is_new: bool) -> str | None:
     """Store a webhook's signing secret, and return what to write to the `secret` column of the webhook's row.
 
-    An encrypted secret is stored with the project's other secrets, and the result is "". An unencrypted secret is
-    returned as it is. None means that the column must not change.
+    - `command.sealed` is an encrypted secret. It is stored with the project's other secrets, and the result is "".
+    - `command.secret` is an unencrypted secret, used while some master is too old for `sealed`. It is the result.
+    - Without either, a new webhook gets `command.secret_if_new`. For an existing webhook the result is None, which
+      leaves the column unchanged.
     """
-    if command.sealed is not None:  # the encrypted secret; `new_key` is its encryption key, if that is not stored yet
+    if command.sealed is not None:  # `new_key` is its encryption key, if that is not stored yet
         secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
         return ""
     secret = command.secret_if_new if is_new and command.secret is None else command.secret
@@ -133,25 +143,25 @@ def _put_secret(tx: Transaction, command: c.PutWebhook, *, is_new: bool) -> str 
     # the webhook has been removed since. It must not be recreated, because anyone could sign with an empty secret.
     if secret == "":
         raise PistageError(Code.CONFLICT, "the webhook was removed just now", hint="try again")
-    if secret is not None:
+    if secret is not None:  # it replaces any encrypted secret that the webhook had
         secrets.delete(tx, command.project, SECRET_OF_WEBHOOK + command.name)
     return secret
 
 
 def delete(tx: Transaction, command: c.DeleteWebhook) -> dict[str, object]:
     """Delete a webhook with its secret and its deliveries."""
-    known = _id_of(tx, command.project, command.name)
-    if known is None:
+    webhook_id = _id_of(tx, command.project, command.name)
+    if webhook_id is None:
         raise PistageError(Code.NOT_FOUND, f"no webhook {command.name!r}", hint="see pistage webhook ls")
-    tx.db.execute("DELETE FROM webhook_delivery WHERE webhook_id = ?", (known,))
-    tx.db.execute("DELETE FROM webhook WHERE id = ?", (known,))
+    tx.db.execute("DELETE FROM webhook_delivery WHERE webhook_id = ?", (webhook_id,))
+    tx.db.execute("DELETE FROM webhook WHERE id = ?", (webhook_id,))
     secrets.delete(tx, command.project, SECRET_OF_WEBHOOK + command.name)
     return {}
 
 
 def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
     """Create the run for a webhook delivery. A repeated delivery returns the run of the first one."""
-    row = tx.db.execute(_KNOWN, (command.webhook_id,)).fetchone()
+    row = tx.db.execute(_WEBHOOK_BY_ID, (command.webhook_id,)).fetchone()
     fence = None if row is None else row[_FENCE_COLUMN]
     if row is None or fence != command.fence:
         raise PistageError(Code.UNAVAILABLE, "the webhook was changed just now", hint="send it again")
@@ -168,14 +178,14 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
         project=project,
         owner=owner,
         known_by=tuple(holders[1:]) if _tracks_token_creators(tx) else (),
-        source=command.source or source,
+        source=command.source or source,  # "" in the command stands for the file that is stored with the webhook
         trigger=trigger,
         is_untrusted=command.is_untrusted,
         # An untrusted run shares caches and concurrency groups only with runs that have the same `stranger` label.
         stranger=untrusted.of_pull_request(name, command.pull_request),
     )
     draft = draft_of(tx, command.plan)  # the rows and events of the run, before they are stored
-    for holder in holders:
+    for holder in holders:  # if one has lost the required role, the draft is replaced by a run that fails at once
         draft = owners.fail_unless_authorized(tx, project, holder, draft, (DependentKind.WEBHOOK, name))
     ((run_id, number),) = make_runs(tx, origin, [(command.run_id, draft)])
     window_ms = codec.from_json(Webhook, spec).window_ms

@@ -1,10 +1,12 @@
 """Queries for pending approvals, the approvals of a run, and the rules on who may decide them.
 
-- The "starters" of a run are the users who caused it.
+- The "starters" of a run are the users who caused it. They may not approve it, unless the terms have `allows_self`.
+  A retry inherits the starters of the run that it retries.
 - An approval's "terms" say who may give it and which secrets it covers.
 - A "demand" is a secret's or an environment's own list of approvers.
-- Two users may have to approve if a starter is unknown, because one approver could be that starter. The column
-  `takes_two` says that this is always so, because the project is strict. `first_approver` is the first of the two.
+- If a starter is unknown, a single approver could be that starter, so two users may have to approve. `first_approver`
+  is the first of them. A user is "cleared" if linked accounts prove that the user is not the unknown starter. A cleared
+  user may approve alone, except in a strict project.
 - A task's `reason` is the stored explanation of its state, as a code with fields.
 - A "shortage" is a message that too few users can give the approval.
 
@@ -42,7 +44,10 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.value import replace
 from pistage.wire import now_ms
 
-# The columns of an approval row. `unknown_starter` says why a starter is unknown, and is '' if all of them are known.
+# The columns of an approval row.
+# - `unknown_starter` says why a starter is unknown, and is '' if all of them are known.
+# - `run.debugged` records who opened a debug shell in the run, or is NULL.
+# - `takes_two`, the whole last line, is true if a starter is unknown and the project is strict (`strict_sql`).
 _COLUMNS: Final = f"""
 approval.run_id, approval.position, approval.project, approval.task, approval.state, approval.asked_at, approval.until,
 approval.decided_at, approval.decided_by, approval.comment, approval.message, approval.terms, approval.inputs,
@@ -65,6 +70,7 @@ LEFT JOIN approval ON approval.run_id = task.run_id AND approval.position = task
 WHERE task.run_id = ? AND name = ? AND leg_of IS NULL
 """
 # Selects a page of a project's waiting approvals. `declared` is the JSON of the inputs that the approver can set.
+# `CAPTION_COLUMNS` adds the run's title, parameters and scheduled time, for display.
 # The parameters are the project, the run id and position to start after, the last run id to include, and the page size.
 _WAITING: Final = f"""
 SELECT {_COLUMNS}, {CAPTION_COLUMNS}, deployment.environment,
@@ -82,6 +88,7 @@ SELECT {_COLUMNS} FROM task
 JOIN approval ON (approval.run_id, approval.position) = {ORIGINAL_TASK}
 JOIN run ON run.id = approval.run_id WHERE task.run_id = ?
 """
+# Selects who approved a task, and on which terms.
 # For a matrix job, `leg_of` is the position of its matrix, which holds the approval.
 _GIVEN: Final = """
 SELECT approval.approver, approval.terms FROM task
@@ -96,13 +103,16 @@ WHERE run.id = ? AND task = ? AND approval.state = 'waiting' AND NOT json_extrac
 """
 # Lists the `by` entries of pending tasks.
 # - A `spec` that is not JSON is replaced by an empty object, because `json_each` would fail.
-# - `late_state` is set if the leader must act before the task can start. The other tasks need not be parsed.
-_NAMED: Final = """
+# - The test of `late_state` only saves parsing. That column is set for every task that needs an action of the leader
+#   before it starts, which includes the tasks with an approval.
+_NAMED_APPROVERS: Final = """
 SELECT DISTINCT entry.value
 FROM task, json_each(IIF(json_valid(task.spec), task.spec, '{}'), '$.approval.by') AS entry
 WHERE task.run_id = ? AND task.state = 'pending' AND task.late_state IS NOT NULL
 """
-_GUARDED: Final = "SELECT name FROM environment WHERE project = ? AND json_array_length(rule, '$.approved_by')"
+_ENVIRONMENTS_WITH_APPROVERS: Final = (
+    "SELECT name FROM environment WHERE project = ? AND json_array_length(rule, '$.approved_by')"
+)
 # Follows a chain of retries backwards from the run ?1, with one row for each link of the chain. If C retries B, and B
 # retries A, the rows for C are "C retries B" and "B retries A". In the row "C retries B":
 # - `id` and `title` are those of B, the retried run (`earlier`);
@@ -203,6 +213,7 @@ async def demands(
     for each environment or repository, and the task determines which one applies. The default matches no task, so the
     secret's first value applies.
     """
+    # `RULES` selects each secret's name and the access rule that applies to the task.
     return demands_in(await snapshot.rows(RULES, (project, json.dumps(sorted(secrets)), *task_id)))
 
 
@@ -211,6 +222,7 @@ async def demands_of(snapshot: Snapshot, row: Row) -> dict[str, tuple[str, ...]]
     task_id = (row["run_id"], row["position"])
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
     of_secrets = await demands(snapshot, row["project"], terms.secrets, task_id)
+    # `ENVIRONMENT_DEMAND` selects the environment that the task deploys to, and its approvers.
     return of_secrets | environment_demand_in(await snapshot.rows(ENVIRONMENT_DEMAND, task_id))
 
 
@@ -238,8 +250,7 @@ async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approv
         named.update(one.terms.by, *one.demands.values())
     users = await pool(snapshot, rows[0]["project"], named)
     for index, one in open_approvals.items():
-        # In a strict project, an unknown starter means that two users must approve, whoever they are. Elsewhere, even
-        # if `one.takes_two` is set, a user who cannot be that starter ("cleared") may approve alone.
+        # The column `takes_two` is true only in a strict project, where nobody counts as cleared.
         always_takes_two = bool(rows[index]["takes_two"])
         cleared = frozenset[str]() if always_takes_two else await _cleared_users(snapshot, one, users)
         explanation = explain_approval(users, replace(one, cleared=cleared))
@@ -263,6 +274,7 @@ async def _open_approval(snapshot: Snapshot, row: Row) -> OpenApproval:
         retried=() if terms.is_of_fork else await _retried_runs(snapshot, row, terms),
         demands=await demands_of(snapshot, row),
         repository=row["of_repository"] or "",
+        # Broader than the column: also true if two must approve, but a cleared user could do so alone.
         takes_two=bool(row["takes_two"]) or fields.get("approvals") == 2,
         first_approver=row["first_approver"],
         unknown_starter=displayed(row["unknown_starter"]),
@@ -305,25 +317,26 @@ async def _cleared_users(snapshot: Snapshot, asked: OpenApproval, users: Approve
     for account in asked.unlinked:  # each account narrows `names` further
         provider_address = place_of(asked.forge_url)
         values = (provider_address, account.id, account.login.lower(), json.dumps(names))
+        # `WITH_OTHER_ACCOUNT` selects those of `names` who have linked an account there, but not this one.
         names = [name for (name,) in await snapshot.rows(WITH_OTHER_ACCOUNT, values)]
     return frozenset(names)
 
 
 async def shortages(snapshot: Snapshot, rows: Iterable[Row]) -> dict[tuple[str, int], str]:
     """Explain which of a project's pending approvals too few users can give, keyed by run id and task position."""
-    asked = [row for row in rows if row["state"] == ApprovalState.WAITING]
-    views = await approval_views(snapshot, asked)
-    return {(row["run_id"], row["position"]): view["shortage"] for row, view in zip(asked, views, strict=True)}
+    pending = [row for row in rows if row["state"] == ApprovalState.WAITING]
+    views = await approval_views(snapshot, pending)
+    return {(row["run_id"], row["position"]): view["shortage"] for row, view in zip(pending, views, strict=True)}
 
 
 async def named_approvers(snapshot: Snapshot, run_id: str) -> list[str]:
     """Return the entries of `approve.by` in the tasks of a run that have not started."""
-    return [row[0] for row in await snapshot.rows(_NAMED, (run_id,))]
+    return [row[0] for row in await snapshot.rows(_NAMED_APPROVERS, (run_id,))]
 
 
 async def guarded_environments(snapshot: Snapshot, project: str) -> set[str]:
     """Return the names of a project's environments that have approvers."""
-    return {name for (name,) in await snapshot.rows(_GUARDED, (project,))}
+    return {name for (name,) in await snapshot.rows(_ENVIRONMENTS_WITH_APPROVERS, (project,))}
 
 
 async def has_people(snapshot: Snapshot) -> bool:

@@ -1,10 +1,16 @@
 """Stores the unpushed images that an attempt builds, and fetches those that it uses.
 
-The name of a built image contains the image's digest and an "owner". The owner is a hash of the project and of whether
-the run is trusted. If the owner ends in the suffix `STORED`, the masters store the image as an artifact, and any agent
-can fetch it. Any other image exists only on the agent that built it.
+The name of a built image contains the image's digest and an "owner", which `built_owner` extracts. An attempt can use
+the images of two owners. Both come from `image_owner`, a hash of the project and of whether the run is trusted:
 
-An image is "private" if it may hold secrets. Its "parts" are its blobs: the manifests, configurations and layers.
+- `image_owner + STORED`: a "stored" image. The masters keep it as an artifact, and any agent can fetch it. An attempt
+  builds such images if its assignment has `stores_images`.
+- `image_owner` alone: a local image, which exists only on the agent that built it.
+
+The agent keeps the blobs of each owner apart, in `ImageFiles.built_by(owner)`.
+
+An image is "private" if it may hold secrets. Its "parts" are its blobs: the manifests, configurations and layers. A
+"bundle" is a set of files on the masters, here the parts of one image.
 """
 
 from __future__ import annotations
@@ -47,10 +53,11 @@ class AttemptBuiltImages:
         self._files = files
         self.transfers = transfers
         self.report = report
-        #: The fields that identify the attempt in requests and reports to the masters.
+        #: The fields that identify the attempt in requests and reports to the masters. The `fence` is a number by which
+        #: they recognize an outdated assignment.
         self.about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
-        #: Transfers blobs to and from the masters. Every build passes through its local files, which are those of the
-        #: owner with `STORED`. `store` copies an image that the agent keeps from there to the files of `self.owner`.
+        #: Transfers blobs between the masters and `blobs.local`, the agent's files for stored images. Every new image
+        #: arrives in `blobs.local` first, even a local one, which the method `store` then copies to its owner's files.
         self.blobs = ImageBlobs(transfers, files.built_by(entry.assign.image_owner + STORED))
         #: The owner in the names of the images that this attempt builds.
         self.owner = entry.assign.image_owner + (STORED if entry.assign.stores_images else "")
@@ -71,13 +78,16 @@ class AttemptBuiltImages:
         """Return whether the agent keeps the attempt's images, where any run with the same owner can use them."""
         if self._assign.stores_images:  # the masters keep the images instead
             return False
-        # `stores_layers` means that the masters store the layers of the task's builds. An image that may hold secrets
-        # is then not left on the agent, where other runs could use it.
-        masters_store_private_layers = self._assign.stores_layers and self.is_private
-        return not masters_store_private_layers
+        if self._assign.stores_layers:
+            # The masters keep the layers of the task's builds. An image that may hold secrets is then not left on the
+            # agent, where other runs could use it.
+            return not self.is_private
+        return True  # the masters keep nothing, for example because they are too old, so the agent has the only copy
 
     async def open(self, name: str) -> bool:
-        """Make the blobs of a stored image readable. Return False if `name` is not that of a stored image.
+        """Look up a stored image on the masters, so that `blobs` can download its parts. This downloads none of them.
+
+        Return False, and do nothing, if `name` is not that of a stored image. A missing image raises ExecutionError.
 
         The masters are asked even if the agent has the image, so that the answer is the same on every agent.
         """
@@ -97,7 +107,8 @@ class AttemptBuiltImages:
         """Put all blobs of a built image on the agent's disk, and return them."""
         blobs = self._files.built_by(built_owner(name))
         digest = built_digest(name)
-        if await self.open(name):
+        is_stored_image = await self.open(name)
+        if is_stored_image:
             with explained(f"image {name} is not available"):
                 for part in await self.blobs.parts_of(digest):
                     await self.blobs.download(part)
@@ -113,7 +124,7 @@ class AttemptBuiltImages:
         The image goes to the masters if the assignment says so. Otherwise the agent keeps it if `stays_on_agent` or
         `is_tagged` is true. `is_tagged` means that the agent's runtime will get the image under the build's tags.
         """
-        self._opened.add(name)
+        self._opened.add(name)  # the attempt has built this image, so `open` need not ask the masters for it
         with explained("the built image could not be stored"):
             digest = built_digest(name)
             parts = await self.blobs.parts_of(digest)
@@ -144,7 +155,10 @@ class AttemptBuiltImages:
 
 
 def failure_of(what: str, error: Exception) -> ExecutionError:
-    """Return the failure for an error of `ImageBlobs`. Trouble with the agent's own files is `lost`."""
+    """Return the failure for an error of `ImageBlobs`. `what` starts its message.
+
+    Trouble with the agent's own files gets the class `LOST`, which blames the infrastructure instead of the task.
+    """
     if isinstance(error, ExecutionError):
         # Access to another run's image is known only to the master that granted it, so another master refuses it.
         is_of_other_master = isinstance(error, RefusedFilesError) and error.code is Code.FORBIDDEN

@@ -7,14 +7,25 @@ reuse key, a digest of the task's inputs.
 A record holds only a reference to a run. The record therefore becomes invalid if a user later opens a debug shell in
 that run, and is deleted with the run.
 
-Both kinds are rows of `task_result`: `key` is "" for `paths`, and the reuse key otherwise. For `reuse`, the column
-`file` holds the pipeline's name, and `until` is when the result expires. `task_key` has the reuse key and the input
-digests of each task of a run. In the SQL, `planned` is the matrix if `task` is one of its jobs, and otherwise `task`.
+Both kinds are rows of `task_result`:
 
-`task_key` has three digests with similar names:
+| Column | "Baseline", for `paths` | "Reusable result", for `reuse` |
+| --- | --- | --- |
+| `key` | "" | the reuse key |
+| `file` | the pipeline file | the pipeline's name |
+| `commit_id` | the commit with which later commits are compared | "" |
+| `definitions` | digests of the task's definition, from its `Fingerprint` | "[]" |
+| `until` | not used | when the result expires |
+
+`note_run` is called when a run is created, `note_attempt` after an attempt, and `note_end` when the task has its final
+result. In the SQL, `planned` is the matrix if `task` is one of its jobs, and otherwise `task`. `spec` is the JSON of a
+task's plan or of a repository's settings.
+
+The table `task_key` has a row for each task with `reuse`. It holds three digests with similar names:
 
 - `key` is the reuse key, which covers all inputs. A later task may reuse a result with the same key.
-- `files_key` identifies only the task's files. After a failure, it selects the results to invalidate.
+- `files_key` covers the task's name, pipeline and files, but not its other inputs. After a failure, it selects the
+  results to invalidate. It is empty if the files are unknown.
 - `files` is the digest that the agent must report for the files that it used. Otherwise no result is stored.
 """
 
@@ -48,7 +59,7 @@ SELECT repository_id, :ref, file, task, run_id, position, :commit, :definitions 
 WHERE run_id = :relies_on AND task = :task AND key = '' ORDER BY ref LIMIT 1
 """
 # Selects a run's repository and the latest commit of the run's ref. There is no row if the ref was deleted.
-_WITH_HEAD: Final = """
+_SELECT_LATEST_COMMIT: Final = """
 SELECT repository_id, head.commit_id FROM run JOIN head USING (repository_id)
 WHERE run.id = ? AND head.ref = run.git_ref
 """
@@ -63,9 +74,12 @@ _POSITIONS: Final = "SELECT name, position FROM task WHERE run_id = ? AND leg_of
 #: merge usually deletes the branch and its results, so each result is also copied to a pseudo-ref with this prefix,
 #: such as "if-merged:refs/heads/fix". After the merge, `accept_merged` copies it from there to the default branch.
 IF_MERGED: Final = "if-merged:"
+# SQL expression: whether the repository of the row `result` has the setting `reuses_merged`.
 _REUSES_MERGED: Final = """
 (SELECT json_extract(spec, '$.reuses_merged') FROM repository WHERE repository.id = result.repository_id)
 """
+# SQL expression: the id of the repository whose results the run `reader` reads, or NULL. That is the run's own
+# repository or, for a run of an uploaded working tree, the repository that the tree is a clone of.
 _HOME: Final = home_repository_sql("reader")
 #: SQL expression: whether the run `reader` may reuse `result`, which the run `source` stored. In order, it checks that:
 #:
@@ -74,7 +88,8 @@ _HOME: Final = home_repository_sql("reader")
 #:   deletion forever.
 #: - The result belongs to the reader's repository, `_HOME`. Without a repository, `repository_id` and `ref` are "".
 #: - The result is for the reader's own ref or for the default branch.
-#: - A result that `accept_merged` has copied from another ref counts only while the repository has `reuses_merged`.
+#: - The result is still under the ref that produced it. Otherwise `accept_merged` has copied it from there, and it
+#:   counts only while the repository has `reuses_merged`.
 IS_READABLE: Final = f"""
 result.key != '' AND source.debugged IS NULL AND source.project = reader.project AND source.id < reader.id
 AND result.repository_id = COALESCE({_HOME}, '')
@@ -110,7 +125,8 @@ INSERT OR REPLACE INTO task_result
 SELECT result.repository_id, {ref}, result.file, result.task, result.key, result.until, result.run_id, result.position,
   '', '[]', result.files_key, result.finished_at, result.agent_id
 """
-# Copies one of `IF_MERGED_RESULTS` to the default branch. ?4 is the id of the run that produced the result.
+# Copies one of `IF_MERGED_RESULTS` to the default branch, which is the ref of `reader`. ?1 is the id of that run, ?2 is
+# the reuse key, ?3 is the current time, and ?4 is the id of the run that produced the result.
 _ACCEPT: Final = f"{_COPY.format(ref='reader.git_ref')} {IF_MERGED_RESULTS} AND result.run_id = ?4"
 # Copies a task's new result to the `IF_MERGED` pseudo-ref. ?1 is the id of the task's run, ?2 is the task's position,
 # and ?3 is the reuse key. The conditions are:
@@ -138,12 +154,16 @@ HAS_FAILED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = task.att
 # Describes a task, if it has a reuse key and its run is trusted. ?1 is the id of the run, and ?2 is the task's
 # position. The columns are:
 #
-# - The reuse key, and the digest of the files that the agent must confirm.
-# - The repository and the ref, both "" without a repository, and the pipeline's name.
-# - `may_leave`: whether the task may store a result. It may not if a debug shell was opened in the run or the task was
-#   paused for debugging, because its files may have been edited. It also may not if the run's ref was deleted.
-# - `for_s`: how long the result stays valid.
-# - Whether a step failed.
+# 1. The reuse key.
+# 2. The digest of the files that the agent must confirm.
+# 3. The repository's id, or "" without a repository.
+# 4. The ref, or "" without a repository.
+# 5. The pipeline's name.
+# 6. Whether the task may store a result. This column starts at `run.debugged`, and has three conditions. No debug shell
+#    was opened in the run, and the task was not paused for debugging (`hold`), because its files could have been
+#    edited. The run's ref, if it has one, still exists.
+# 7. For how many seconds the result stays valid.
+# 8. Whether a step failed.
 _KEYED: Final = f"""
 SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
   run.name, run.debugged IS NULL AND NOT EXISTS (SELECT 1 FROM hold WHERE run_id = ?1 AND hold.task = task.name)
@@ -155,8 +175,9 @@ SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.re
 FROM task_key JOIN task USING (run_id, position) JOIN run ON run.id = ?1
 WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND task_key.key != '' AND run.is_untrusted IS NULL
 """
-# Stores a reusable result. The six plain parameters fill the first six columns. ?7 is the id of the task's run, ?8 is
-# the task's position, and ?9 is the current time. The subqueries copy the task's `files_key` and its last agent.
+# Stores a reusable result. The six unnumbered parameters fill the columns from `repository_id` to `until`. ?7 is the id
+# of the task's run, ?8 is the task's position, and ?9 is the current time, for `finished_at`. The first subquery copies
+# the task's `files_key`, and the second the agent of its last attempt.
 _STORE_RESULT: Final = """
 INSERT OR REPLACE INTO task_result
   (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions, files_key, finished_at,
@@ -177,6 +198,7 @@ UPDATE task_key SET inputs = '{}' WHERE (run_id, position) = (
 """
 _CLEAR_INPUTS: Final = "UPDATE task_key SET inputs = '{}' WHERE run_id = ? AND position = ?"
 _SET_IMAGES: Final = "UPDATE task_key SET images = ? WHERE run_id = ? AND position = ?"
+# Deletes the reusable results with a given reuse key, on all refs.
 _WITH_KEY: Final = "DELETE FROM task_result WHERE key != '' AND key = ?"
 # Selects what `note_attempt` needs to invalidate a task's results, unless the run is untrusted. ?1 is the id of the
 # run, and ?2 is the task's position. `files_key` identifies the task's files, regardless of its other inputs.
@@ -185,6 +207,7 @@ SELECT task_key.files_key, run.project, run.name, COALESCE(run.repository_id, ''
 FROM task_key JOIN task USING (run_id, position) JOIN run ON run.id = ?1
 WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND NOT COALESCE(run.is_untrusted, 0)
 """
+# Deletes the reusable results with a given `files_key`, on all refs.
 _WITH_FILES: Final = "DELETE FROM task_result WHERE files_key != '' AND files_key = ?"
 # Deletes all reusable results of one task. ?1 is the project, ?2 is the pipeline's name, ?3 is the id of the
 # repository, and ?4 is the task's name.
@@ -212,20 +235,21 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
 
     - All tasks of a manual run, whose inputs differ from those of a push.
     - In a retry of an older run, the tasks that another run has recorded in the meantime. The retry must not hide a
-      failure of that other run. The retry may also have replaced what that run deployed.
+      failure of that other run. It may also replace what that run deployed, so the next run must deploy again.
 
-    A task with `changed` uses the record to find out whether it last failed. If such a task is unproven and the run is
-    not for the ref's latest commit, the existing record is therefore kept.
+    There is one exception, for a task with `changed`. That filter asks whether a push touches certain files, and uses
+    the record only to find out whether the task last failed. An unproven run of an older commit says nothing about the
+    latest commit, so it leaves the record of such a task as it is.
     """
     if plan.git is None or not plan.fingerprints:
         return
-    head = tx.db.execute(_WITH_HEAD, (run_id,)).fetchone()
-    if head is None:
+    ref_row = tx.db.execute(_SELECT_LATEST_COMMIT, (run_id,)).fetchone()
+    if ref_row is None:
         return
     if plan.git.event is GitEvent.PULL_REQUEST_CLOSED:  # a retry after a reopen; its commit is not the pull request's
         return
     git = plan.git
-    repository_id, head_commit = head
+    repository_id, latest_commit = ref_row
     positions = dict(tx.db.execute(_POSITIONS, (run_id,)).fetchall())
     about = {"repository_id": repository_id, "ref": git.ref, "file": git.file, "run_id": run_id, "commit": git.commit}
     # `plan.head` is the plan with only the tasks that have `is_template`. These never run themselves.
@@ -237,7 +261,7 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
         unproven = {one.task for one in running}
     elif retry_of is not None:
         unproven = {task for (task,) in tx.db.execute(_OF_OTHER_RUNS, about | {"retry_of": retry_of})}
-    recorded = _fingerprints_to_record(running, unproven, is_latest_commit=git.commit == head_commit)
+    recorded = _fingerprints_to_record(running, unproven, is_latest_commit=git.commit == latest_commit)
     baselines = [about | _values_of(one) | {"position": positions.get(one.task)} for one in recorded]
     tx.db.executemany(_STORE_BASELINE, baselines)
     if retry_of is None:
@@ -329,7 +353,8 @@ def forget_key(tx: Transaction, key: str, ref: str) -> int:
 def forget_incomplete(tx: Transaction, run_id: str, position: int | None = None) -> None:
     """Stop later runs from reusing the task results of a run whose logs or artifacts are incomplete.
 
-    `position` limits this to one task of the run.
+    `position` limits this to one task of the run. Only with a `position` is a task that still runs also prevented from
+    storing its result later.
     """
     tx.db.execute(_DELETE_OF_RUN, (run_id, position))
     tx.db.execute(_INCOMPLETE, (run_id, position))

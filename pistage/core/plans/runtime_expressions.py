@@ -1,10 +1,16 @@
 """Runtime expressions ("late values" in identifiers), matrices and task outputs, as stored in a plan.
 
 A runtime expression is a template that can only be evaluated during the run, because it reads an output or a matrix
-value.
+value. A `LateText` is the expression, and a `LateValue` says where its result goes. For example, a step with
+`env: {TAG: "{{ .needs.build.outputs.tag }}"}` gives a `LateValue` whose `kind` is `ENV`, whose `at` is the step's id
+and whose `name` is "TAG". Its `text` is a `LateText` with that template.
 
-`Since(6)` marks a field that only masters of command version 6 or later understand. `Since(6, predicate)` marks only
-the values for which the predicate is true. With `needs`, such a value also requires an agent that has the feature.
+Plans travel in Raft commands, whose format has a version, the "command version". `Since(6)` marks a field that was new
+in version 6. A plan may set it only once all masters have that version, because older ones would ignore it.
+`Since(6, predicate)` marks only the values for which the predicate is true. `Since(…, needs=FEATURE)` also restricts a
+task with such a value to agents that have the feature.
+
+The task key `split` divides test files among the jobs of a matrix. The files of one job are its "share".
 """
 
 from __future__ import annotations
@@ -37,14 +43,17 @@ class LateText(Frozen):
 
     Evaluation must wait because the template reads, for example, the output of another task.
 
-    - `given` holds the parameters whose values are already known, as JSON with numbers in their original spelling.
-      Names that start with `$` are instead options for processing the result (see
-      `core.definition.readers.runtime_expressions`).
+    - `given` is a JSON object with the parameters whose values are already known. Numbers keep their original spelling.
+      Names that start with `$` are instead options for processing the result. For example, `$setting` formats it as the
+      setting of a plugin (see `core.definition.readers.runtime_expressions`).
     - `late` holds the parameters that are runtime expressions themselves.
     - `call` is set if the template is written in a pipeline that another one runs with the key `call`. It names the
       calling task, and `.needs` in the template then refers to the tasks of the called pipeline.
     - `reads_item` is for a call with a matrix, which runs the called pipeline once for each combination ("item").
       If it is true, `.matrix` in the template has the values of that item, instead of those of the task's own matrix.
+
+    There is a second form, a "structure", for a list or mapping with runtime expressions inside. `template` then holds
+    the whole list or mapping as JSON, and `late` maps positions in it, such as "/0", to the expressions there.
     """
 
     template: Annotated[str, Since(6, _reads_state)]
@@ -55,24 +64,20 @@ class LateText(Frozen):
 
     @property
     def item_reads(self) -> int:
-        """Return how many of this expression and its nested ones have `reads_item`. Each needs a copy of the item."""
+        """Return how many of this expression and its nested ones have `reads_item`.
+
+        Each of them stores a copy of the item's values, which counts towards the limit on the size of a run's tasks.
+        """
         return self.reads_item + sum(inner.item_reads for inner in self.late.values())
 
     @property
     def is_structure(self) -> bool:
-        """Return whether this value is a list or mapping of runtime expressions rather than a single template.
-
-        For a list or mapping, the field `template` holds the structure as JSON, and the field `late` maps paths within
-        the structure to the expressions there.
-        """
+        """Return whether this value itself is a structure, rather than a single template."""
         return _has_structure_paths(self.late)
 
     @property
     def has_structure(self) -> bool:
-        """Return whether this expression involves a list or mapping with runtime expressions inside.
-
-        The expression may be such a list or mapping itself, or read one through a parameter at any depth.
-        """
+        """Return whether this value is a structure, or reads one through a parameter at any depth."""
         return self.is_structure or any(inner.has_structure for inner in self.late.values())
 
 
@@ -86,15 +91,15 @@ class LateKind(StrEnum):
     ENV = "env"  # the variable `name` of the step or service `at`
     PARAMETER = "parameter"  # the parameter `name` of the step `at`, or of the task
     IMAGE = "image"  # the image of the container or service `at`
-    # The value that the agent label `name` must have, or a whole set of agent constraints. If the constraints apply
-    # only under a condition, they and that WHEN value have the same id in `at`, such as "a1".
+    # The value that the agent label `name` must have, or a whole set of agent constraints. Constraints with a condition
+    # have an id in `at`, such as "a1". The condition is a second `LateValue`, with the kind `WHEN` and the same `at`.
     AGENT = "agent"
     WHEN = "when"  # a condition of the step `at`, of the agent constraints `at` (such as "a1"), or of the task
     MATRIX = "matrix"  # the list `name` of the matrix, or its `include` or `exclude`
     CACHE = "cache"  # the cache key of the step `at`
     PATTERN = "pattern"  # the file glob `name`, in the cache of the step `at` or in the task's artifacts and reports
     CHECKOUT_PATTERN = "checkout_pattern"  # the pattern `name` in the task's `reuse.paths` or `split.files`
-    SHARE = "share"  # the files of a job with `split`, as JSON; it has no template
+    SHARE = "share"  # a job's share, as JSON; it is computed during the run too, but not from a template
     GROUP = "group"  # the name of the task's concurrency group
     MESSAGE = "message"  # the message of the task's approval
 
@@ -110,7 +115,7 @@ class LateValue(Frozen):
     """
 
     kind: Annotated[LateKind, Since(6, _is_checkout_pattern)]
-    at: Annotated[str, Since(5, is_service_step)] = ""
+    at: Annotated[str, Since(5, is_service_step)] = ""  # see `LateKind`; the ids of services were new in version 5
     name: str = ""
     text: LateText
 
@@ -128,7 +133,8 @@ class Matrix(Frozen):
     exclude: str = "[]"
     max_parallel: int | None = None
     fail_fast: bool = False
-    only: Annotated[tuple[str, ...], Since(5)] = ()  # in a partial run, the labels of the matrix jobs to create
+    # If the user runs only some of the matrix's jobs, the labels that identify those jobs. These are no agent labels.
+    only: Annotated[tuple[str, ...], Since(5)] = ()
     split_jobs: Annotated[int, Since(6)] = 0  # with `split`, each combination becomes this many jobs
     # The names of the lists that may end up with a single value, because of a template or of `exclude`. When
     # artifacts are matched to jobs, these lists still count as varying.
@@ -144,7 +150,7 @@ def has_newer_type(declared: str) -> bool:
 
 
 class Output(Frozen):
-    """An output of a task: a value that a step writes to the file `name`, for later tasks to read.
+    """An output of a task: a value that a step writes to the file `name` in $PISTAGE_OUTPUTS, for later tasks to read.
 
     `declared` is its JSON declaration, in the same format as an input's.
     """

@@ -5,11 +5,14 @@ A value is known either during the import, for each matrix job (`KnownTerm`), or
 
 A parsed expression (`Tree`) is a tuple of an operator and its operands. `github.ref == 'x'` is
 `("==", ("name", "github", "ref"), ("value", "x"))`. A function's name is in lowercase and ends with `()`, and `[` is
-indexing. Calls of `conversion.spend` charge the work to a budget, which bounds the time that an import can take.
+indexing. `OPERATIONS` has a Python function for each supported operator and function, which computes it for constants.
+
+Calls of `conversion.spend` charge the work to a budget, which bounds the time that an import can take. One unit is
+about one operation for one matrix job, or 100 characters of text.
 
 Pistage expressions are built as strings, in which "true" and "false" are the constant conditions. `both`, `either` and
 `negated` combine conditions with and, or and not. `literal` quotes a string, and `atom` puts an expression in
-parentheses if necessary. `among(".x", ["a", "b"])` is `.x in ['a', 'b']`.
+parentheses if necessary. `among(".x", ["a", "b"])` is `.x in ['a', 'b']`. The operator `~` concatenates strings.
 """
 
 from __future__ import annotations
@@ -35,7 +38,8 @@ from pistage.importers.github.syntax import OPERATIONS, Tree, is_true, parts_of,
 from pistage.importers.matrix_rows import ByJob, MatrixRows
 from pistage.value import Frozen, field, replace
 
-#: True in a merge queue. Pistage runs it as a pull request, but GitHub's `merge_group` has no `pull_request`.
+#: True in a merge queue. Pistage runs it as a pull request, whose ref is a branch, unlike that of a real pull request.
+#: The two must be told apart, because GitHub's `merge_group` event has no `pull_request`.
 IS_QUEUED: Final = ".git.event == 'pull_request' and .git.ref | starts_with('refs/heads/')"
 _CHARS_MAX: Final = 4_000  # size of a converted expression, which may repeat its operands
 _TERM_CHARS_MAX: Final = 5 * _CHARS_MAX  # size of a term's `repr`; several of its fields may repeat the expression
@@ -78,12 +82,12 @@ class PlannedTerm(Frozen, kw_only=False):
 
     expression: str
     truth: str  # the condition under which GitHub treats the value as true
-    is_text: bool = False
+    is_text: bool = False  # the value is always a string
     cases: Mapping[Any, str] = field(default_factory=dict)
     if_true: str = ""  # a shorter expression that is valid when `truth` holds: for `a && 'x'`, it is `'x'`
     variable: str = ""  # an environment variable that also holds the value while the step runs, if there is one
     items: Sequence[PlannedTerm] | None = None  # for a list, such as `needs.*.result`
-    template: str = ""  # replaces `expression` for a value that is too long for one expression
+    template: str = ""  # a whole template to write instead of `{{ expression }}`, if that would be too long
 
 
 class RunningTerm(Frozen, kw_only=False):
@@ -123,14 +127,14 @@ def planned_text(expression: str, variable: str = "") -> PlannedTerm:
 
 def planned_condition(condition: str) -> PlannedTerm:
     """Wrap the Pistage template expression `condition` as the translation of a boolean GitHub Actions value."""
-    return PlannedTerm(condition, condition, cases={True: condition, False: negated(condition)})
+    return PlannedTerm(expression=condition, truth=condition, cases={True: condition, False: negated(condition)})
 
 
 def planned_choice(cases: Mapping[str, str], otherwise: str) -> PlannedTerm:
     """Represent a string with few possible values, as an expression such as `'a' if X else 'b' if Y else 'c'`.
 
     `cases` maps values to conditions that exclude each other. If no condition holds, the value is `otherwise`. The
-    result always counts as true, as every string but the empty one does on GitHub.
+    result counts as true in a condition whatever its value. That matches GitHub for all values except "".
     """
     cases = {value: when for value, when in cases.items() if when != "false" and value != otherwise}
     certain = [value for value, when in cases.items() if when == "true"]
@@ -177,6 +181,16 @@ class ExpressionScope(Frozen):
     Each instance serves one position in the workflow, such as a step. It computes a separate value for each matrix job
     in `jobs`. Some expressions become shell code that reads an environment variable. That variable is added to `step`,
     the Pistage step being generated.
+
+    The main methods convert as follows:
+
+    - From a workflow string: `term` gives its `Term`, and `terms` one for each part. `text` gives a constant string,
+      `texts` one for each matrix job (`ByJob`), and `template` a Pistage template.
+    - From a `Term`: `planned` gives a Pistage expression, `word` shell text, and `test` a bash condition.
+
+    `rows` holds the matrix values of each job, and expresses a difference between jobs in terms of `.matrix`. Suppose
+    that job 0 has `os: a` and job 1 has `os: b`. For the strings `{0: "a", 1: "b"}`, `rows.name_of` is then "os", and
+    `rows.template` is `{{ .matrix.os }}`. `rows.condition([0], [0, 1])` holds for job 0 among those two jobs.
     """
 
     conversion: Conversion
@@ -272,7 +286,8 @@ class ExpressionScope(Frozen):
         if name == "always()" and not operands:
             return self.constant(value=True)
         if name in {"cancelled()", "success()", "failure()"} and not operands:
-            return self.constant(name == f"{self.outcome}()") if self.outcome else self.look_up(self, tree)
+            is_assumed_status = name == f"{self.outcome}()"
+            return self.constant(is_assumed_status) if self.outcome else self.look_up(self, tree)
         match tree:
             case ("format()", ("value", form), *arguments):
                 return self._formatted(text_of(form), [self.evaluate(argument) for argument in arguments])
@@ -338,9 +353,9 @@ class ExpressionScope(Frozen):
             return self._in_shell(name, terms)
         if name in {"!", "&&", "||"}:
             return _logic(name, *map(self.planned, terms))
-        return self._tested(name, terms)
+        return self._compare(name, terms)
 
-    def _tested(self, name: str, terms: Sequence[Term]) -> PlannedTerm:
+    def _compare(self, name: str, terms: Sequence[Term]) -> PlannedTerm:
         """Convert a comparison, such as `==` or `contains()`, of values that are known when the run is planned."""
         first, last = terms[0], terms[-1]
         if name == "contains()" and (is_member := self._test_membership(first, last)) is not None:
@@ -359,7 +374,8 @@ class ExpressionScope(Frozen):
     def _test_membership(self, container: Term, wanted: Term) -> PlannedTerm | None:
         """Convert `contains(LIST, wanted)` to one `==` test for each item. Return None unless the items are known."""
         if isinstance(container, PlannedTerm) and container.items is not None:
-            return planned_condition(either_state(self._tested("==", [item, wanted]).truth for item in container.items))
+            equalities = (self._compare("==", [item, wanted]).truth for item in container.items)
+            return planned_condition(either_state(equalities))
         if isinstance(container, KnownTerm):
             items = container.values[self.jobs[0]]
             if isinstance(items, list) and self.is_constant(container):
@@ -387,7 +403,9 @@ class ExpressionScope(Frozen):
         self._check_strings(name, terms)
         left, right = map(self._lower, terms)  # GitHub compares strings without regard to case
         if _variable_of(terms[0]) == "GITHUB_REF" and right.startswith(("'refs/heads", "'refs/tags")):
-            left = ".git.ref | lower"  # shorter, and differs only in the suffix of a pull request's ref
+            # `.git.ref` is shorter than the exact translation of `github.ref`. The two differ only in the suffix of a
+            # pull request's ref, which cannot matter in a comparison with a branch or a tag.
+            left = ".git.ref | lower"
         template_form, _ = _TESTS[name]
         return template_form.format(left, right)
 
@@ -408,7 +426,7 @@ class ExpressionScope(Frozen):
     def _in_shell(self, name: str, terms: Sequence[Term]) -> RunningTerm:
         """Convert an operation to bash, because at least one operand is known only while the step runs."""
         if name == "!":
-            return RunningTerm(None, f"! {{ {self.test(terms[0])}; }}", is_boolean=True)
+            return RunningTerm(word=None, test=f"! {{ {self.test(terms[0])}; }}", is_boolean=True)
         if name in {"&&", "||"}:
             word = self._with_default(terms[0], terms[1]) if name == "||" else None
             is_boolean = all(
@@ -419,7 +437,7 @@ class ExpressionScope(Frozen):
             )
         self._check_strings(name, terms)
         _, bash_form = _TESTS[name]
-        return RunningTerm(None, bash_form.format(*map(self.word, terms)), is_boolean=True)
+        return RunningTerm(word=None, test=bash_form.format(*map(self.word, terms)), is_boolean=True)
 
     def _with_default(self, first: Term, second: Term) -> str | None:
         """Return `${NAME:-second}`, the shell's form of `first || second`, or None if the operands do not allow it."""
@@ -429,8 +447,8 @@ class ExpressionScope(Frozen):
         if not variable or (isinstance(second, RunningTerm) and not second.word):
             return None
         default = self.word(second)
-        # Inside the braces, a quote or a backslash means something else. A `}` with no `$` before it is literal text,
-        # and would end the braces.
+        # Reject a default with a single quote or a backslash, which mean something else inside `${…}`. Also reject a
+        # `}` that comes before the first `$`: it closes no variable of the default, and so would end `${…}` early.
         if not default or re.search(r"['\\]|^[^$]*\}", default):
             return None
         return f"${{{variable[1]}:-{default}}}"
@@ -454,12 +472,12 @@ class ExpressionScope(Frozen):
         otherwise, *others = dict.fromkeys(texts.values())  # the distinct values
         name = self.rows.name_of(texts) if others else None
         if name:
-            return PlannedTerm(f".matrix.{name}", truth, _is_string(term))
+            return PlannedTerm(f".matrix.{name}", truth, is_text=_is_string(term))
         cases = ""
         for text in others:
             jobs = [job for job in texts if texts[job] == text]
-            cases += f"{literal(text)} if {self.rows.condition(jobs, texts)} else "
-        return PlannedTerm(cases + literal(otherwise), truth, _is_string(term))
+            cases += f"{literal(text)} if {self.rows.condition(wanted=jobs, jobs=texts.keys())} else "
+        return PlannedTerm(cases + literal(otherwise), truth, is_text=_is_string(term))
 
     def test(self, term: Term) -> str:
         """Convert `term`, an evaluated GitHub Actions expression, to a bash command that succeeds if the expression is
@@ -552,6 +570,7 @@ def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> Pl
 
 
 def _stringified(term: PlannedTerm) -> PlannedTerm:
+    """Convert a value to a string. A boolean becomes the word "true" or "false", and other values get "" appended."""
     if _is_boolean(term):
         return planned_choice({"true": term.truth}, "false")
     return term if term.is_text else planned_text(f"{atom(term.expression)} ~ ''")

@@ -2,8 +2,14 @@
 
 A `NotConvertedError` within `conversion.attempt` becomes a `todo` note in the draft, and `conversion.change` tells the
 user of a difference. Conditions are the source text of Pistage expressions, so "true" means always and "false" never.
-Of the variables, `written` holds the text from the file, and `given` holds an expression for each variable whose value
-the run decides.
+
+`JobVariables` describes the variables that a job sees:
+
+- `written` has each variable's text from the file.
+- `given` overrides that with a Pistage expression where the run decides the value, such as `.stage` for an input.
+- `free` names the inputs that accept any text. Only scripts and conditions may read those.
+
+A `JobRule` is one outcome of GitLab's `rules`: a `condition`, and the `paths` of its `changes`.
 
 A GitLab job becomes several tasks if its rules have several outcomes. Each is a `GitLabJob`, whose `name` is the task's
 name, and whose `origin` is the job's name in the GitLab file. Its `is_optional` marks a manual job that later stages do
@@ -53,34 +59,35 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     draft: Draft = {"name": "CI", "compat": "gitlab", "on": {"push": True, "tag": True}}
     has_lfs = "filter=lfs" in (conversion.read(".gitattributes") or "")
     draft["checkout"] = {"depth": 20} | ({"lfs": True} if has_lfs else {})  # the defaults of GitLab's runner
-    root = whole_document(root, conversion, draft)
-    texts = texts_in(root)
-    _add_mentioned_events(draft, texts)
+    root = whole_document(root, conversion, draft)  # resolves `include`, `extends` and references
+    all_text = texts_in(root)  # one string, with all strings of the file
+    _add_mentioned_events(draft, all_text)
     variables = JobVariables(conversion=conversion, written={})  # used if the file's variables cannot be converted
     with conversion.attempt(draft, root.keys.get("variables", root), "variables"):
         variables = _global_variables(root, draft, conversion)
     workflow = as_mapping(root.get("workflow"))
     with conversion.attempt(draft, workflow.keys.get("rules", root), "rules"):
         variables = _set_workflow(draft, variables, workflow.get("rules"))
-    # `rules` was converted above. The other keys of `workflow` are dropped, each with its reason.
+    # None marks a key that is already converted, and a string is the reason for dropping a key. `apply` reports those
+    # reasons, and makes a `todo` of any other key.
     key_rules: dict[str, KeyRule] = {"rules": None, "name": "it only names pipelines", "auto_cancel": CANCELS}
     conversion.apply(workflow, key_rules, draft, hints={})
-    if "$[[" in texts and "spec" in root.entries:
+    if "$[[" in all_text and "spec" in root.entries:
         conversion.todo(draft, root.keys["spec"], "'spec': write its 'inputs', and {{ .name }} for $[[ inputs.name ]]")
     # Without rules in `workflow`, a merge request runs only the jobs that opt in.
-    has_merges = "pull_request" in draft["on"] and not workflow.get("rules")
+    must_opt_in = "pull_request" in draft["on"] and not workflow.get("rules")
     visible = (name for name in root.entries if not name.startswith("."))  # a hidden job is only a template
     names = (name for name in visible if name not in GITLAB_SETTINGS)
-    jobs = [job for name in names for job in jobs_of(name, root, variables, has_merges=has_merges)]
+    jobs = [job for name in names for job in jobs_of(name, root, variables, has_merges=must_opt_in)]
     _convert_jobs(jobs, root, conversion)
     draft["tasks"] = {job.name: job.task for job in jobs}
     _note_settings(root, draft, conversion)
-    share_repeated(draft)
+    share_repeated(draft)  # writes a value that several tasks repeat only once
     return draft
 
 
 def ported_pipeline(root: MapNode, report: DocumentReport) -> Node:
-    """Report the remarks of `pistage import` about a GitLab CI file as `lint` diagnostics."""
+    """Run `converted_pipeline` for `lint`, which shows the remarks of `pistage import` as diagnostics."""
     return report_conversion(root, report, converted_pipeline, "a GitLab CI pipeline")
 
 
@@ -166,10 +173,11 @@ def _registry_variables(root: MapNode, draft: Draft, conversion: Conversion, wri
 
 def _set_workflow(draft: Draft, variables: JobVariables, node: Node | None) -> JobVariables:
     """Convert the `rules` of `workflow`, and return the global variables with those that the rules set."""
-    rules = rules_of(node, variables, usual="always") if node else [JobRule()]  # `usual` is the default of `when`
+    # `usual` is the default of `when`. A file without rules is treated as having one rule that always matches.
+    rules = rules_of(node, variables, usual="always") if node else [JobRule(condition="true")]
     _set_changed_files(draft, rules, variables.conversion)
     condition = either(rule.condition for rule in rules)
-    draft["when"] = None if condition == "true" else condition
+    draft["when"] = None if condition == "true" else condition  # None: the pipeline needs no `when`
     if condition == "false":
         draft["when"] = False
         variables.conversion.change(node or as_mapping(None), "the pipeline can never run: none of its rules can match")
@@ -179,11 +187,12 @@ def _set_workflow(draft: Draft, variables: JobVariables, node: Node | None) -> J
 def _set_changed_files(draft: Draft, rules: Sequence[JobRule], conversion: Conversion) -> None:
     """Convert the `changes` of the workflow's rules to `on.changed`.
 
-    `on.changed` filters every run, so the `changes` must apply to every run too. That requires a single rule, which has
-    no condition (`unless`) under which its paths are ignored.
+    `on.changed` filters every run, so the `changes` must apply to every run too. A rule's `unless` is the condition
+    under which its paths are ignored, so there must be a single rule whose `unless` is "false".
     """
-    with_changes = [rule for rule in rules if rule.paths]
-    if with_changes and (len(rules) > 1 or with_changes[0].unless != "false"):
+    has_changes = any(rule.paths for rule in rules)
+    applies_to_every_run = len(rules) == 1 and rules[0].unless == "false"
+    if has_changes and not applies_to_every_run:
         raise NotConvertedError("only some of them have 'changes': write 'changed' in 'on' or in the tasks")
     if files := changed_files(rules[0], conversion):
         draft["on"]["changed"] = files
@@ -195,7 +204,8 @@ def _with_rule_variables(variables: JobVariables, rules: Sequence[JobRule]) -> J
     for rule in rules:
         for name, text in rule.variables:
             default = variables.written.get(name, "")
-            if "$" in text + default or name in variables.given:
+            reads_variables = "$" in text or "$" in default
+            if reads_variables or name in variables.given:
                 raise NotConvertedError(f"{shortened(name)} depends on other variables: write it in 'env'")
             otherwise = given.get(name, literal(default))
             given[name] = f"{literal(text)} if {atom(rule.condition)} else {otherwise}"
@@ -227,6 +237,8 @@ def _by_needs(job: GitLabJob, jobs: Sequence[GitLabJob]) -> tuple[list[GitLabJob
     """Return the jobs that a job with `needs` waits for, and the jobs whose artifacts it gets.
 
     An item of `needs` is a job's name, or a mapping such as `{job: build, artifacts: false, optional: true}`.
+
+    This also changes the task of each optional manual job that is needed, so that its rejection stops `job`.
     """
     items = [
         as_mapping(one, "job", "artifacts", "optional") if isinstance(one, MapNode) else one
@@ -256,7 +268,8 @@ def _by_stage(job: GitLabJob, jobs: Sequence[GitLabJob]) -> tuple[list[GitLabJob
     first_listed_stage = max((one.stage for one in required if _waits_for_stages(one)), default=0)
     needed = [one for one in required if one.stage >= first_listed_stage]
     # People start manual jobs in order, so a manual job gets the artifacts of an optional one.
-    sources = earlier if job.task.get("approve") else required
+    is_manual = bool(job.task.get("approve"))  # a manual job becomes a task that waits for an approval
+    sources = earlier if is_manual else required
     return needed, sources
 
 
@@ -290,8 +303,8 @@ def _check_need(job: GitLabJob, needed: GitLabJob, *, is_need_optional: bool) ->
     other = needed.rule
     if needed.task.get("when") == "failure" and job.task.get("when") != "always":
         conversion.todo(job.task, job.node, f"'needs': '{name}' runs only after a failure: make both jobs one task")
-    elif own and other and not is_need_optional:
-        # Stay silent if `needed` runs whenever `job` does.
+    elif own and other and not is_need_optional:  # a rule is None if its job could not be converted
+        # Stay silent if `needed` always runs, has the condition of `job`, or has the default of a job without rules.
         condition_without_rules = ".git.event != 'pull_request'"
         is_implied = other.condition in {"true", own.condition, condition_without_rules}
         has_other_paths = bool(other.paths) and other.paths != own.paths
@@ -300,6 +313,7 @@ def _check_need(job: GitLabJob, needed: GitLabJob, *, is_need_optional: bool) ->
 
 
 def _take_artifacts(job: GitLabJob, sources: Sequence[GitLabJob]) -> None:
+    """Give a job the artifacts of `sources`. `TASK.files` names the artifact `files` of the task TASK."""
     names = [one.name for one in sources if one.task.get("artifacts")]
     if names:
         job.task["files"] = [escaped(f"{name}.files") for name in names]

@@ -4,15 +4,19 @@ Data is synced before the index records that refer to it. Bytes that a crash lef
 the run is reopened. They were never acknowledged, so their sender still has them.
 
 A run's index is replicated like a Raft log: each record carries the term of the leader that accepted it, and a follower
-replaces the records that conflict with its leader's. `store` describes the files. In the methods below, `touched`
-collects the runs that an operation has written to, so that `_durably` can sync or discard those writes together.
+replaces the records that conflict with its leader's. In the methods below, `touched` collects the runs that an
+operation has written to, so that `_durably` can sync or discard those writes together.
 
-`run.count` is the number of records in a run's index. `record.kept` is the number of bytes that a record has in its
-stream's file, which is 0 for a record that only reports missing output (a "gap"). `run.write` only buffers a record in
-`run.unwritten`, from where `_make_durable` writes it to the index.
+A "stream" is the stdout or stderr of one step, and its bytes are in the file RUN/ATTEMPT/STEP.STREAM. RUN/index has one
+fixed-size record for each chunk of output (a "frame"). A "gap" is a record that only reports missing output.
 
-To "seal" or "compact" an attempt is to replace its log files with one compressed file. To "unseal" or "expand" it is
-the reverse.
+- `record.length` counts the bytes that the step printed. `record.kept` counts those in the file, and is 0 for a gap.
+- `stream.end` is the total length of a stream's records, and `stream.missing` is the part of it that is in gaps.
+- `run.count` is the number of records in a run's index. An `Extent` is that number with the last record's term.
+- `run.write` only buffers a record in `run.unwritten`, from where `_make_durable` writes it to the index.
+
+The logs of a finished attempt are compressed into one file, which identifiers call "seal" or "compact". "Unseal" and
+"expand" mean to decompress them.
 """
 
 from __future__ import annotations
@@ -66,7 +70,7 @@ class AppendResult(Frozen, kw_only=False, not_compared="count"):
 
     - `length`: the stream is durable up to this byte.
     - `missing`: how many of those bytes were omitted or lost, and so are not stored.
-    - `is_gap`: the chunk started past the end of the stream.
+    - `is_gap`: the chunk was rejected because it started past the end of the stream. No gap record was written.
     - `is_full`: a size limit was reached, so only the last part of the remaining output will be stored.
     - `count`: how many of the run's index records must be replicated for the first `length` bytes to be replicated.
     """
@@ -136,7 +140,8 @@ class OutputWriter:
     def begin_term(self, run_id: str, term: int) -> Extent:
         """Mark the start of this leader's term in a run's log index, and return the record count and last term.
 
-        The marker (a barrier record) is appended only if the run has logs from earlier terms.
+        The marker (a barrier record) is appended only if the run has logs from earlier terms. By Raft §5.4.2, those are
+        safe only once a record of the leader's own term follows them.
         """
         touched: dict[str, OpenRun] = {}
 
@@ -183,12 +188,14 @@ class OutputWriter:
         agent stops sending the stream, and the remaining output is lost.
         """
         if record.gap is not None:
-            # A gap that `makes_room` starts a new tail.
+            # A gap `makes_room` if it drops the middle of an oversized stream so that its last bytes can be stored.
+            # Such a gap starts a new tail.
             exceeds_tails = record.makes_room and run.tails >= self._tails_max
             return run.gaps < _GAPS_MAX and not exceeds_tails
         if stream.tail is not None:  # the stream has exceeded a limit, and `tail` counts the bytes stored since then
             return stream.tail + record.length <= limits.LOG_TAIL_BYTES_MAX
-        step_bytes = run.steps[record.attempt_id, record.step] + record.length
+        step_bytes_so_far = run.steps[record.attempt_id, record.step]
+        step_bytes = step_bytes_so_far + record.length
         if is_service_step(record.step) and step_bytes > limits.SERVICE_LOG_BYTES_MAX:
             return False
         run_bytes = run.disk_bytes + record.length
@@ -220,10 +227,10 @@ class OutputWriter:
         term. Before answering, this master records on disk that it rejects the leaders of earlier terms.
         """
         self.promise(term)
-        known = (run_id for run_id in run_ids if ids.is_id(run_id))
+        valid_ids = (run_id for run_id in run_ids if ids.is_id(run_id))
         return tuple(
             self._open(run_id).extent if (self._directory / run_id).exists() else Extent(run_id, count=0, term=0)
-            for run_id in known
+            for run_id in valid_ids
         )
 
     def extend(self, term: int, batches: Sequence[RecordBatch]) -> tuple[Fit, ...]:
@@ -238,11 +245,16 @@ class OutputWriter:
     def _store_batch(self, batch: RecordBatch, touched: dict[str, OpenRun]) -> Fit:
         """Merge one run's batch from the leader into the local log.
 
-        If the batch does not continue the local log, the result names the record from which the leader should resend.
+        `batch.start` is the position of its first record in the index, and `batch.before` is the leader's record before
+        that. For example, take a batch with the records 5 to 9, and a local index that ends with the same 5 and 6. Two
+        records are then "known", and the "fresh" ones start at 7. The result has `is_taken`, and its `count` is 10.
+
+        If the batch does not continue the local log, `count` is instead the record from which the leader should resend.
         An attempt in `batch.stubs` is archived: its records come with a pointer into the archive instead of log data.
         """
         has_partial_record = len(batch.records) % RECORD_BYTES != 0
-        if not ids.is_id(batch.run_id) or has_partial_record or batch.run_id in touched:
+        is_second_batch_of_run = batch.run_id in touched  # the records of the first one are not in the index yet
+        if not ids.is_id(batch.run_id) or has_partial_record or is_second_batch_of_run:
             raise PistageError(Code.INVALID, "not a batch of a run's records")
         run = self._open(batch.run_id)
         index = run.directory / "index"
@@ -350,7 +362,7 @@ class OutputWriter:
         return copies
 
     def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FileStamps, aside: Path) -> bool:
-        """Replace an attempt's uncompressed log files with the compressed file `fresh`.
+        """Replace an attempt's uncompressed log files with the newly compressed file at the path `fresh`.
 
         `seen` describes the uncompressed files as the caller last observed them. Returns False if they have changed
         since. Otherwise they are moved to the path `aside`, for the caller to delete.

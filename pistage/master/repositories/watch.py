@@ -7,8 +7,12 @@ in order to read from the repository.
 A delivery must not wait for a slow provider API. Its poll therefore abandons an API request that takes longer than the
 current "patience". Such a poll is "cut short": pushes get their runs, and the next poll follows at once to do the rest.
 
+The "mirror" is this master's copy of the Git repository. A poll's `cause` is a phrase for the repository's event log
+that says what triggered the poll. The public `note_*` methods tell a `Watch` about a change.
+
 The loop relies on these helpers:
 
+- The `RepositoryPoller` (`looker`) does the work of one poll.
 - A `Requester` stands for one piece of work, such as a poll. API requests inside its `acting` block get its priority.
   Its method `hurry` sets the patience, also for a request that is under way, and `is_cut_short` reports the result.
 - The `HookTracker` decides whether the webhook works. A push that a poll finds without a delivery shows a failure.
@@ -47,7 +51,7 @@ from pistage.value import Frozen, Mutable, field
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
-#: A callback that reads from a mirror. No poll uses the mirror while it runs.
+#: A callback that reads from a mirror. The mirror is locked during the call, so no poll changes it.
 Read = Callable[[CommitReader], Awaitable[T]]
 
 _LOOKS_AT_ONCE: Final = 8
@@ -57,7 +61,7 @@ _AFTER_DELIVERY_S: Final = 5.0
 _URGENT_RETRIES: Final = 3  # further retries of a failed poll count as periodic polls
 _PATIENCE_S = 1.0  # how long a push waits for a response of the API, unless the API is usually slower
 _DOUBLED_PATIENCE_MAX_S: Final = 8.0
-_COMMENT_PAUSE_S = 1.0  # between two rounds of comments, which coalesces changes
+_COMMENT_PAUSE_S = 1.0  # after each update of the comments, so that changes are coalesced
 _UNTIL_NOTED_S: Final = 0.2  # time for `note_change` to deliver new settings before a poll is repeated
 _RECENT_S: Final = 10.0  # how long read-only requests reuse a poll's result or error
 #: How long a schedule waits for a poll of its repository.
@@ -180,7 +184,7 @@ class Watch:
             self._readers -= 1
 
     async def refresh(self) -> None:
-        """Request an immediate poll of the repository, and wait until the poll's results are recorded.
+        """Request an immediate poll, and wait until its results are recorded. Unlike `ask`, this returns no data.
 
         The wait is skipped if the previous poll was slow.
         """
@@ -254,7 +258,8 @@ class Watch:
         if is_more_urgent:
             self._urgency = urgency
             if self._queued is not None and not self._queued.expired():
-                self._queued.reschedule(0)  # interrupts `_await_turn`, which then queues with the new urgency
+                # A deadline in the past interrupts `_await_turn`, which then queues again with the new urgency.
+                self._queued.reschedule(0)
         self._must_look.set()
 
     async def _look_when_due(self) -> None:
@@ -265,25 +270,10 @@ class Watch:
         """
         cause = "catching up"
         failures = 0  # failed polls in a row
-        cut_at_s: float | None = None  # when the previous poll was cut short, if it was
+        cut_at_s: float | None = None  # the monotonic time at which the previous poll was cut short, if it was
         must_recheck = False  # a delivery still needs its follow-up poll; see `_AFTER_DELIVERY_S`
         while True:
-            turn = await self._await_turn()
-            async with turn:
-                self._must_look.clear()
-                # This poll takes over the requests so far. Those that arrive from now on are for the next poll.
-                urgency = self._urgency
-                self._urgency = _Urgency.PERIODIC
-                if self._deliveries:
-                    cause, _sender = self._deliveries[-1]
-                this_look_is_over = self._next_look_is_over
-                self._next_look_is_over = asyncio.Event()
-                began_s = time.monotonic()
-                with self._new_requester(urgency).acting():
-                    problem = await problem_of(self._look(cause))
-            await self._record_outcome(problem)
-            self._is_slow = time.monotonic() - began_s > REFRESH_S
-            this_look_is_over.set()
+            cause, urgency, problem = await self._look_in_turn(cause)
             must_recheck |= urgency is _Urgency.DELIVERY
             if self._requester.is_cut_short:
                 if cut_at_s is not None:
@@ -295,11 +285,38 @@ class Watch:
             cut_at_s = None
             failures = 0 if problem is None else failures + 1
             self._prepare_next_look(urgency, failures, must_recheck=must_recheck)
-            relies_on_webhook = poll_interval_s(self._repository.settings) is None
-            cause = "catching up" if relies_on_webhook else "a poll"
+            cause = self._cause_without_delivery()
             wait_s = self._delay_s(failures, problem, must_recheck=must_recheck)
             must_recheck = False
             await wait_at_most(self._must_look, wait_s)
+
+    async def _look_in_turn(self, cause: str) -> tuple[str, _Urgency, PistageError | None]:
+        """Wait until a poll may start, run it and record its outcome. Return its cause, urgency and error.
+
+        `cause` applies unless a delivery is waiting.
+        """
+        turn = await self._await_turn()
+        async with turn:
+            self._must_look.clear()
+            # This poll takes over the requests so far. Those that arrive from now on are for the next poll.
+            urgency = self._urgency
+            self._urgency = _Urgency.PERIODIC
+            if self._deliveries:
+                cause, _sender = self._deliveries[-1]
+            this_look_is_over = self._next_look_is_over
+            self._next_look_is_over = asyncio.Event()
+            began_s = time.monotonic()
+            with self._new_requester(urgency).acting():
+                problem = await problem_of(self._look(cause))
+        await self._record_outcome(problem)
+        self._is_slow = time.monotonic() - began_s > REFRESH_S
+        this_look_is_over.set()
+        return cause, urgency, problem
+
+    def _cause_without_delivery(self) -> str:
+        """Return the cause of a poll that no delivery triggers. With a webhook, it only finds what was missed."""
+        relies_on_webhook = poll_interval_s(self._repository.settings) is None
+        return "catching up" if relies_on_webhook else "a poll"
 
     async def _record_outcome(self, problem: PistageError | None) -> None:
         """Record whether the poll could read the repository, and whether the webhook announced what the poll found."""
@@ -310,6 +327,7 @@ class Watch:
     def _prepare_next_look(self, last_urgency: _Urgency, failures: int, *, must_recheck: bool) -> None:
         """Set the patience and the urgency of the next poll, after a poll has run to its end."""
         self._patience_s = max(_PATIENCE_S, 2 * self._requester.slowest_s)
+        # An announced push may not have been seen yet: its poll has failed, needs a follow-up, or has not started.
         may_have_unread_delivery = failures or must_recheck or self._deliveries
         if not may_have_unread_delivery:
             self._hook.expect_nothing()  # if a later poll finds a push without a delivery, the webhook has missed it
@@ -354,7 +372,8 @@ class Watch:
                     try:
                         async with asyncio.timeout(None) as self._queued:
                             if self._urgency is _Urgency.PERIODIC:
-                                # Wait for the provider's rate limit. A problem is ignored here: the poll reports it.
+                                # Wait until the provider's rate limit allows a periodic poll. `turn` holds that
+                                # permission until the poll ends. A problem is ignored here: the poll reports it.
                                 await problem_of(self._looker.await_share(self._repository, turn))
                             await turn.enter_async_context(self._looker.mirror_lock(self._repository))
                             await turn.enter_async_context(self._slots.by_urgency[self._urgency])
@@ -363,6 +382,7 @@ class Watch:
                     return turn.pop_all()
 
     def _new_requester(self, urgency: _Urgency) -> Requester:
+        """Create a poll's requester. `WEBHOOK` is the top priority, also for whatever a user or a task waits for."""
         self._requester = Requester(RequestPriority.POLL if urgency is _Urgency.PERIODIC else RequestPriority.WEBHOOK)
         if urgency is _Urgency.DELIVERY:
             self._requester.hurry(self._patience_s)
@@ -390,7 +410,7 @@ class Watch:
             self._recent = (time.monotonic() + wait_s, problem)
             _fail(askers, problem)
             if deliveries:
-                await self._note(cause=cause, reason=f"it could not be read, and will be retried: {problem}")
+                await self._record_event(cause=cause, reason=f"it could not be read, and will be retried: {problem}")
             raise
         else:
             for asker, read in askers.items():
@@ -399,22 +419,23 @@ class Watch:
         finally:
             _fail(askers, watch_is_gone())  # for those still unanswered, as when the poll is cancelled
         if deliveries and not has_moved:
-            await self._note(cause=cause, reason=_UNMOVED)
+            await self._record_event(cause=cause, reason=_UNMOVED)
 
     async def _look_until_fresh(self, cause: str, sender: str, *, is_read: bool) -> bool:
         """Poll the repository, and return whether a ref has moved. Repeat the poll if the settings changed meanwhile.
 
-        `is_read` keeps the polled refs, so that askers can read from them afterwards.
+        `is_read` means that askers will read from the polled refs afterwards, so the poller must keep them.
         """
         while True:
             try:
                 return await self._looker.look(self._repository, cause, sender, is_read=is_read)
             except PistageError as problem:
-                if problem.code is not Code.STALE_FENCE:
+                if problem.code is not Code.STALE_FENCE:  # that code means that the poll used outdated settings
                     raise
             await asyncio.sleep(_UNTIL_NOTED_S)
 
     async def _note_problem(self, problem: PistageError | None) -> None:
+        """Store in the cluster state why the repository cannot be read, or that it can, if that has changed."""
         repository = self._repository
         text = str(problem or "")[: limits.REASON_CHARS_MAX]
         # `is_lost` means that the Git server denies access to the repository, or that another repository has taken its
@@ -427,7 +448,8 @@ class Watch:
             )
             await self._replica.propose(NoteRepository(repository_id=repository.id, problem=text, is_lost=is_lost))
 
-    async def _note(self, *, cause: str, reason: str) -> None:
+    async def _record_event(self, *, cause: str, reason: str) -> None:
+        """Add to the repository's event log why a delivery has started no run."""
         await self._replica.propose(NoteRepository(repository_id=self._repository.id, cause=cause, reason=reason))
 
     async def _post_statuses(self, is_retry: bool) -> None:
@@ -462,8 +484,8 @@ async def _keep_posting(posts: _Posts, post: Callable[[bool], Awaitable[None]]) 
 
     There are two kinds of calls, and the argument of `post` (`is_retry`) tells them apart:
 
-    - If no backoff is running, the call is a "round", which also sends the posts that failed earlier. Only a round
-      changes `posts.failures`.
+    - If no backoff is running, `is_retry` is true, even if nothing has failed. Such a call is a "round": it sends the
+      new posts, and any that failed earlier. Only a round changes `posts.failures`.
     - During a backoff, the call sends only what is new. If it fails, the backoff may get shorter, but never longer.
     """
     while True:

@@ -9,10 +9,14 @@ meaning. For example, this defines a variable named `when`, and the step runs un
         STAGE: production
         when: .git.branch == 'main'
 
-`WORK` has the keys that define what runs, such as `run` and `steps`. `GUARDS` has those that decide whether it runs.
+`WORK` has the keys that define what runs, such as `run` and `steps`. `GUARDS` has those that decide whether it runs:
+`when`, `needs`, `approve`, `paths`, `changed`, and `deploys` and `retires`, which deploy to or remove an environment.
 
 `report.slip` reports a probable mistake: an error when a file is submitted, and a warning in a stored file. By default
-it appends "; it is ignored" to the warning. This module passes `effect=""`, because the misplaced text is not ignored.
+it appends "; it is ignored" to the warning. This module passes `effect=""` to omit that, because the misplaced text is
+still used, for example as a variable.
+
+`report.source` is the file's raw text. If it is None, the checks that need the layout of the text find nothing.
 """
 
 from __future__ import annotations
@@ -53,7 +57,8 @@ def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarN
 
     `outer` is the key whose value is searched. Return None if there is no such key.
 
-    Custom `x-` keys are skipped, and so are YAML anchors that are used elsewhere through an alias.
+    Custom `x-` keys are skipped. So is a YAML anchor that is used elsewhere through an alias, because it takes effect
+    there, and is only defined here.
     """
     if isinstance(value, ListNode):
         for item in value.items:
@@ -79,7 +84,8 @@ def is_guard(report: DocumentReport, name: str, value: Node) -> bool:
     """Return whether a mapping entry appears to be a guard, which is a key such as `when` that restricts when a task
     runs.
 
-    The value must be plausible too. For example, `when: nightly` and `paths: src` may be ordinary data.
+    This is stricter than `name in GUARDS`, because the value must be plausible for that guard too. For example,
+    `when: nightly` may be ordinary data. `paths` and `changed` never count, because any value of theirs may be.
     """
     if name == "when":
         return isinstance(value, ScalarNode) and _CONDITION.match(value.text) is not None
@@ -106,11 +112,12 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
     for key, value in node.entries.items():
         if key not in level.keys:
             continue
-        if key not in _TEXTS:
+        if key in _TEXTS:
+            if found := find_work(report, node.keys[key], value):  # free text cannot contain a command or a guard
+                _report_nested(report, found, key, is_error=True)
+                continue
+        else:
             _check_items(report, key, value)
-        elif found := find_work(report, node.keys[key], value):  # free text cannot contain a command or a guard
-            _report_nested(report, found, key, is_error=True)
-            continue
         if isinstance(value, ScalarNode) and key in {"run", "script", "description", "message"}:
             _check_lines(report, key, value)
         elif isinstance(value, MapNode) and key in _FREE_NAMES:
@@ -141,9 +148,13 @@ def _mappings_of_names(key: str, value: MapNode) -> list[MapNode]:
 def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Level) -> None:
     """Report pipeline keys that were accidentally indented into a free-form mapping such as `env`.
 
-    For example, a `when` under `env` defines a variable instead of a condition. A key is reported only if it starts its
-    own line and follows another entry of the mapping. Under `with` and `settings`, an entry whose value contains a
-    command or a guard is reported too, because it may be a whole task.
+    For example, a `when` under `env` defines a variable instead of a condition. These keys are reported:
+
+    - Under `env`, `environment` and `secrets`: any key of the enclosing `level`, any guard, `run` and `dep`.
+    - In the other mappings: only those of them that are in `_SIGNIFICANT`.
+    - Under `with` and `settings`, also a key whose value contains a command or a guard. It may be a whole task.
+
+    A key must start its own line. The first entry is taken as intended, because the mapping would be empty without it.
 
     It is an error if repository events or a guard lose their effect, and otherwise a warning.
     """
@@ -207,9 +218,9 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
     if suspect is None:
         return
     line_index, name = suspect
-    is_command = _certainly_starts_command(value.text, offsets[line_index], shell)
+    shell_would_run_it = _certainly_starts_command(value.text, offsets[line_index], shell)
     loses_guard_or_work = trailing_key is not None and name in GUARDS | WORK
-    is_error = key == "run" and loses_guard_or_work and is_command
+    is_error = key == "run" and loses_guard_or_work and shell_would_run_it
     note = partial(report.slip, effect="") if is_error else report.warn
     place = SourcePosition(line=value.line + 1 + line_index, path=value.path)  # the text starts below the `|` or `>`
     note(place, _NESTED, f"'{name}:' is a line of the text of '{key}', not a key", "indent it less")
@@ -231,10 +242,13 @@ def _has_hash_in_template(text: str) -> bool:
 
 
 def _first_trailing_key(lines: list[str], report: DocumentReport) -> tuple[int, str] | None:
-    """Return the index and the key of the first line that looks like a known key, with all later text indented more.
+    """Find where a multi-line string stops being text and continues as YAML keys. Return that line's index and key.
 
-    For the lines `make`, `when: always` and `timeout: 5m`, that is (1, "when"). If `make test` followed them at the
-    same indentation, the script would continue there, and the result would be None.
+    The line must look like a known key. Each later line must look like YAML too: it is a key, a list item, a comment or
+    blank, or it is indented further, like a key's value. Any other line is "ordinary text".
+
+    For the lines `make`, `when: always` and `timeout: 5m`, the result is (1, "when"). If `make test` followed them at
+    the same indentation, the script would continue there, and the result would be None.
     """
     first = None
     text_depth = inf  # the least indentation of the ordinary text below the current line
@@ -265,7 +279,14 @@ def _first_step(lines: list[str], offsets: list[int], shell: ShellReader) -> tup
 def _check_items(report: DocumentReport, key: str, value: Node) -> None:
     """Report list items that YAML has joined into one string because of their indentation or a missing dash.
 
-    The `rows` of an unquoted scalar are the lines of the file that YAML has joined.
+    The `rows` of an unquoted scalar are the lines of the file that YAML has joined. For example:
+
+        - a
+          - b    # an error: the item is "a - b"
+        - c
+          d      # a warning: the item is "c d"
+
+    Outside a list, only a later line with a dash is reported, as a warning.
     """
     hint = "start each item with '- ' in the same column; if one string is intended, put it in quotes"
     items = value.items if isinstance(value, ListNode) else (value,)
@@ -285,7 +306,7 @@ def _is_command(name: str, holder: MapNode) -> bool:
     value = holder.entries[name]
     if name == "settings":  # a plugin step needs no command
         return "image" in holder.entries
-    if name in {"steps", "tasks", "pipelineTasks"}:
+    if name in {"steps", "tasks", "pipelineTasks"}:  # the last is a key of JSON pipeline files
         return not isinstance(value, ScalarNode)
     # GitHub's `defaults: {run: {shell: bash}}` has no command.
     return name in WORK | {"commands"} and not isinstance(value, MapNode)

@@ -2,11 +2,19 @@
 
 A value is tainted if the script's author did not choose it. If a tainted value would become code, the outcome depends
 on who supplied the value. A value from a webhook payload or a user with the runner role is rejected. A value from a
-user with the editor role is allowed, but the run then gets no bound secrets that are restricted to the action.
-`ValueSupplier.STRANGER` stands for both of the rejected sources.
+user with the editor role is allowed. But if it becomes code in a registered action, the run gets none of the secrets
+that are bound to that action. `ValueSupplier.STRANGER` stands for both of the rejected sources.
+
+"Tainted", "untrusted" and `foreign` all mean the same.
 
 The field `foreign` of a parameter lists the untrusted strings (`TaintedText`) in its value. For each, `text` is the
 string as it was supplied, `printed` is what a template made of it, and `at` is the offset of `printed` in the result.
+`printed` is None until a template has inserted the string. For example, if `name` is "a;b", then `echo {{ .name | q }}`
+gives `text="a;b"`, `printed="'a;b'"` and `at=5`.
+
+A template is a sequence of `Segment`s: literal text, `{{ }}` expressions and `{% if %}` blocks. `printed_in` yields the
+expressions of all branches, and `names_printed_by` the parameters that an expression inserts. `Fuel` is the budget that
+limits the work of rendering.
 """
 
 from __future__ import annotations
@@ -33,7 +41,9 @@ def mark_tainted(name: str, entry: ScopedParameter, giver: ValueSupplier) -> Sco
     text = " ".join(texts_in(entry.value))
     if not text:
         return entry
-    has_syntax = bool(SYNTAX_IN_FRONT.search(text))  # the characters that are special in a command name, such as spaces
+    # `SYNTAX_IN_FRONT` matches the characters that are special in a command name, such as spaces. If no tainted string
+    # has any, the script injection check is skipped.
+    has_syntax = bool(SYNTAX_IN_FRONT.search(text))
     own = TaintedText(name=name, giver=giver, text=text, has_syntax=has_syntax)
     return replace(entry, foreign=(*entry.foreign, own))
 
@@ -44,11 +54,12 @@ def unquoted_inputs_in(segments: Sequence[Segment], scope: Scope) -> Iterator[Ta
     This inspects only the template, because it serves lint, which does not know the input values. `scope.open_names`
     are the parameters that a stranger can set to any string. `but_quoted` leaves out the uses that pass through `q`.
     """
-    for name in (name for one in printed_in(segments) for name in names_printed_by(one, but_quoted=True)):
-        if name in scope.open_names:
-            yield TaintedText(name=name, giver=ValueSupplier.STRANGER, text="")
-        elif name in scope.entries:
-            yield from (one for one in scope.entries[name].foreign if one.giver is ValueSupplier.STRANGER)
+    for expression in printed_in(segments):
+        for name in names_printed_by(expression, but_quoted=True):
+            if name in scope.open_names:
+                yield TaintedText(name=name, giver=ValueSupplier.STRANGER, text="")  # the value is not known
+            elif name in scope.entries:
+                yield from (one for one in scope.entries[name].foreign if one.giver is ValueSupplier.STRANGER)
 
 
 def render_with_taint(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, list[TaintedText]]:
@@ -63,7 +74,7 @@ def render_with_taint(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> 
     for expression, piece in _parts_of(segments, scope, fuel):
         unquoted_names = names_printed_by(expression, but_quoted=True) if expression else ()
         for name in names_printed_by(expression) if expression else ():
-            entry = scope.entries.get(name, ScopedParameter("", ""))  # an unknown name has nothing tainted
+            entry = scope.entries.get(name, ScopedParameter(value="", origin=""))  # an unknown name has no taint
             fuel.burn(_PLACE_FUEL_BYTES * len(entry.foreign))
             for one in entry.foreign:
                 if one.printed is not None and piece == entry.value:
@@ -80,7 +91,8 @@ def render_with_taint(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> 
 def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator[tuple[Expression | None, str]]:
     """Render a template part by part for the script injection check, and yield (expression, text) pairs.
 
-    A value that is not known yet, such as a matrix value, is rendered as "x".
+    The expression is None for literal text. A value that is not known yet, such as a matrix value, is rendered as "x",
+    a placeholder that means nothing special to the shell.
     """
     for segment in segments:
         try:
@@ -105,7 +117,8 @@ def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedT
             continue
         # If a filter has changed the string so that it is not found, assume that it starts where `printed` starts.
         offset_in_printed = max(one.printed.find(one.text), 0)
-        if one.at + offset_in_printed <= len(publisher):
+        start = one.at + offset_in_printed
+        if start <= len(publisher):  # at `len(publisher)`, the string supplies the last slash, or starts the name
             yield one
 
 
@@ -118,6 +131,7 @@ def code_in(script: str, texts: Sequence[TaintedText]) -> Iterator[tuple[Tainted
         printed = one.printed or ""
         # `place` describes the shell's quoting at this position. `place.syntax` matches the characters that are special
         # there, and `place.unquoted` matches those that are special once the enclosing quotes are closed.
+        # `place.trusts_quoting` says whether the quotes that the filter `q` adds are effective there.
         place = reader.place_at(one.at, len(printed))
         if one.is_quoted and place.trusts_quoting:  # the filter `q` has made the string safe
             continue
@@ -126,6 +140,7 @@ def code_in(script: str, texts: Sequence[TaintedText]) -> Iterator[tuple[Tainted
         # If a filter or JSON encoding changed the value, it may have added quotes that close the script's own. Then
         # treat every metacharacter as code.
         syntax = place.syntax if one.text == printed else place.unquoted
+        # A metacharacter counts only if it was supplied (in `text`) and has survived the filters (in `printed`).
         for character in dict.fromkeys(syntax.findall(one.text)):
             if character in printed:
                 yield one, character

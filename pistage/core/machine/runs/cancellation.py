@@ -6,6 +6,17 @@ finds that their grace period has expired.
 
 A "call" is a task that adds another pipeline's tasks to the run. A call with a matrix has one "item" for each
 combination. A call or a matrix is "split" once it has started these tasks or its jobs, and it finishes when they do.
+The tasks that a call has added are its "members".
+
+A "final" cancellation (`is_final`) allows no cleanup work. `settle` updates a run and its pending tasks after some of
+its tasks have changed. The "command version" is the version of the Raft commands that all masters understand. A rule
+applies only from the version that introduced it, so that all masters compute the same state.
+
+These functions cancel a run:
+
+- `cancel` applies a user's request, with `cancel_now`.
+- `cancel_now` cancels all tasks. Despite its name, it allows cleanup work unless it is final.
+- `cancel_outdated` is for automatic cancellations, and spares deployments. `cancel_overdue` uses it after a timeout.
 """
 
 from __future__ import annotations
@@ -31,8 +42,9 @@ from pistage.core.plans.plan import When
 from pistage.core.reasons import Reason, ReasonCode
 from pistage.errors import Code, PistageError
 
-#: SQL expression: the reason why a task was cancelled, or NULL. The cleanup tasks of a cancelled run have a
-#: `cleanup_until` and no reason. With command version 1, no task has a `cleanup_until`.
+#: SQL expression: the reason why a task was cancelled, or NULL. That is the task's own reason, or else its run's. A
+#: task with a `cleanup_until` does not get the run's reason: without one of its own, it is cleanup work that continues.
+#: With command version 1, no task has a `cleanup_until`, so the run's reason applies to all of its tasks.
 CANCEL_REASON: Final = """
 COALESCE(task.cancel_reason, CASE WHEN task.cleanup_until IS NULL THEN run.cancel_reason END)
 """
@@ -60,7 +72,8 @@ class _GraphTask(NamedTuple):
     position: int
 
 
-# `legs_max` is set for a matrix or a call, and its `late_state` becomes 'known' when it is split.
+# Selects the unfinished tasks of a run. `legs_max` is set only for a matrix or a call. `late_state` tracks what is
+# decided about a task during the run, and becomes 'known' when such a task is split.
 _OPEN_TASKS = """
 SELECT task.position, task.name, task.state, attempt.id, attempt.agent_id, task.leg_of,
   task.legs_max IS NOT NULL AND task.late_state IS 'known' AS is_split FROM task
@@ -73,14 +86,15 @@ UPDATE task SET cancel_reason = COALESCE(cancel_reason, :reason),
   cleanup_until = COALESCE(MIN(cleanup_until, :until), :until)
 WHERE run_id = :run_id AND position = :position
 """
-# The longest grace period of a run's unfinished tasks, or that of one task.
+# The longest grace period of a run's unfinished tasks, or that of the task :task. `SPEC` is a task's plan, as JSON.
 # NULL for corrupt plans, and for tasks that were planned before `cleanup_s` existed.
 _CLEANUP_S = f"""
 SELECT MAX(CASE WHEN json_valid({SPEC}) THEN json_extract({SPEC}, '$.cleanup_s') END) FROM task
 WHERE run_id = :run_id AND finished_at IS NULL AND (name = :task OR :task IS NULL)
 """
-# The call around a failed task, and whether `fail_fast` must be applied to it. There is no row if the task may fail.
-# `fails_fast` is 2 once it has been applied, so that a later failure does not cancel the item that failed first.
+# The call around a failed task, and whether `fail_fast` must be applied to it. A task with `may_fail` gives no row.
+# The column `fails_fast` is 1 for a call with `fail_fast`, and becomes 2 when the other items are cancelled. It is
+# applied only once, because a later failure would otherwise cancel the item that failed first.
 _FAILING_CALL = """
 SELECT call.position, call.name, call.fails_fast = 1 AND call.state = 'pending'
 FROM task JOIN task AS call ON call.run_id = task.run_id AND call.position = task.call_of
@@ -109,10 +123,11 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
 def cancel_outdated(tx: Transaction, run_id: str, reason: Reason | str) -> None:
     """Cancel a run without a person's request, but spare the tasks that only a person may cancel.
 
-    Those are all tasks of a rollback, and otherwise the running deployments and the tasks that test them.
+    In a rollback, which is a retry that deploys an earlier run again, all tasks are spared. In any other run, the
+    running deployments are spared, with the later tasks that verify them, such as a smoke test.
 
-    Since the command version `TEST_WAITS_SINCE`, a run with such tasks also has its cleanup tasks spared. They would
-    otherwise get a deadline, whose expiry would cancel the whole run.
+    If any task is spared, so are the run's cleanup tasks. They would otherwise get a deadline, whose expiry would
+    cancel the whole run. This rule came with the command version `TEST_WAITS_SINCE`.
     """
     if spared := deployments.uninterruptible_tasks(tx, run_id):
         if command_version(tx.db) >= versions.TEST_WAITS_SINCE:
@@ -128,7 +143,7 @@ def cancel_overdue(tx: Transaction, run_id: str, reason: Reason) -> None:
     if command_version(tx.db) < versions.TEST_WAITS_SINCE:  # older masters spare nothing
         cancel_now(tx, run_id, reason)
         return
-    # Use the column `reason`, because a `cancel_reason` of the run would also stop the spared tasks.
+    # Use the column `reason`. The spared tasks would inherit a `cancel_reason` of the run (see `CANCEL_REASON`).
     tx.db.execute("UPDATE run SET reason = ? WHERE id = ?", (stored_reason(tx, reason), run_id))
     tx.runs[run_id] = None  # adds the run to the ordered set of changed runs
     cancel_outdated(tx, run_id, reason)
@@ -204,7 +219,7 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     about = {"run_id": command.run_id, "position": position, "reason": stored, "until": until}
     tx.db.execute(_CANCEL_TASK, about)
     tx.record(command.run_id, "task_cancelling", task=command.task, reason=stored, owner=command.owner)
-    members = calls.positions_within(tx, key) if is_split else None
+    members = calls.positions_within(tx, key) if is_split else None  # empty for a matrix, whose jobs are no members
     if members:  # a call
         cancel_some(tx, command.run_id, members, reason, is_final=command.is_final)
     elif is_split:  # a matrix
@@ -222,7 +237,10 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
 def cancel_some(
     tx: Transaction, run_id: str, positions: Container[int | None], reason: Reason | str, *, is_final: bool = False
 ) -> None:
-    """Cancel some tasks of a run with their matrix jobs. Those with `when: always` get their grace period."""
+    """Cancel the tasks at `positions` with their matrix jobs. Those with `when: always` get their grace period.
+
+    `positions` never contains None. Its type only allows looking up a `leg_of` that is None.
+    """
     tasks = _open_tasks(tx, run_id)
     spared = {task.position for task in tasks if task.position not in positions and task.leg_of not in positions}
     _cancel_tasks(tx, run_id, reason, spared, is_final=is_final)
@@ -298,8 +316,9 @@ def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> froz
 
     If one of them is a call, all its tasks are included.
 
-    A task at a position in `spared` is not being cancelled, so its `when: always` is ignored. For example, one task
-    within a call with `when: always` is cancelled. If the call counted as cleanup work, that task would keep running.
+    A task at a position in `spared` is not being cancelled, so its `when: always` is ignored. For example, suppose that
+    a call has `when: always`, and only one of its members is cancelled. The call itself is spared. If it counted as
+    cleanup work, so would all its members, and the cancelled one would keep running.
     """
     rows = tx.db.execute(
         "SELECT name, needs, run_when, attempts, position FROM task WHERE run_id = ? ORDER BY position", (run_id,)
@@ -309,8 +328,9 @@ def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> froz
     if not always:
         return frozenset()
     needs = {task.name: json.loads(task.needs) for task in tasks}
-    callers = calls.callers_in(tx, run_id)
+    callers = calls.callers_in(tx, run_id)  # the name of each member's call, by the member's name
     started = {task.name for task in tasks if task.attempts}
+    # A call has no attempts. It counts as started if a task inside it has started, at any depth.
     started |= {call for name in started for call in calls_around(name, callers)}
     # A called pipeline cleans up only after its own tasks, as it would if it ran alone. So keep only the dependencies
     # between tasks of the same call.

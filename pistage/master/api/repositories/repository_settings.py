@@ -1,4 +1,15 @@
-"""The API route that changes some settings of a repository, and repairs its webhook."""
+"""The API route that changes some settings of a repository, and repairs its webhook.
+
+A `Repository` holds only settings. A `StoredRepository`, here `known`, is the whole record as it was before the
+request. Its `fence` is the version of its settings: a change is rejected if they have changed since. Its owner is the
+user who added it, whose permissions its runs use.
+
+`HookSetup` does all the writing, because the settings and the webhook must stay consistent:
+
+- `change` stores the settings in the cluster state.
+- `remove` deletes the webhook at the Git provider, and returns a warning if that fails.
+- `renew` replaces the webhook at the provider and stores the settings. `test` then asks for a test delivery.
+"""
 
 from __future__ import annotations
 
@@ -68,14 +79,15 @@ class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
 
     async def _save(self, known: StoredRepository, settings: Repository, poll_s: float | None) -> list[str]:
         """Store the settings, and return warnings. With `poll_s`, also replace the webhook with polling."""
-        hooks = self.hook_setup
         if poll_s is None:
-            await hooks.change(known, settings)
+            await self.hook_setup.change(known, settings)
             return []
-        # Empty credentials erase the webhook's secret, and None keeps what is stored.
+        # A repository with a webhook has a Git provider, so the webhook's secret is its only credential. Empty
+        # credentials erase that secret. None keeps what is stored, such as the login for a plain Git server.
         credentials = RepositoryCredentials() if settings.hook_id else None
-        await hooks.change(known, replace(settings, poll_s=poll_s, hook_id=""), credentials)
-        return await hooks.remove(known)
+        without_webhook = replace(settings, poll_s=poll_s, hook_id="")
+        await self.hook_setup.change(known, without_webhook, credentials)
+        return await self.hook_setup.remove(known)
 
     async def _repair(self, known: StoredRepository, settings: Repository) -> AddedHook | None:
         """Store the settings, create and test the repository's webhook again, and return its status.
@@ -83,20 +95,26 @@ class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
         A GitHub App's own webhook (`hook_url`) cannot be replaced, so its status is only reported. Raises PistageError
         `conflict` for an App that Pistage created without a webhook.
         """
-        hooks = self.hook_setup
-        forge = await hooks.remotes.load_forge(known.project, settings.forge)
+        setup = self.hook_setup
+        forge = await setup.remotes.load_forge(known.project, settings.forge)
         if forge.settings.hook_url:
-            settings = hooks.with_app_hook(settings, forge.settings, known)  # sets `hook_state`
-            await hooks.change(known, settings)
+            # The repository gets the state of the App's webhook, unless its own state is `MISSED`. That means that a
+            # poll has found a push that no delivery announced.
+            settings = setup.with_app_hook(settings, forge.settings, known)
+            await setup.change(known, settings)
             return await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
-        if forge.settings.install_url:
+        if forge.settings.install_url:  # only an App that Pistage created has this URL
             message = "the App was created without a webhook, and GitHub cannot add one through its API"
             raise PistageError(Code.CONFLICT, message, hint="keep polling, or create another App")
         async with provider_errors_as_conflict():
-            new = await hooks.renew(known, settings)
-        return await hooks.test(new)
+            new_hook = await setup.renew(known, settings)
+        return await setup.test(new_hook)
 
     async def _fetch_warnings(self, repository: StoredRepository) -> list[str]:
+        """Warn of unprotected branches among `token_branches`, and of problems with the access at the Git provider.
+
+        `at_forge` is the provider's API client for this repository, and `asking` limits the time of its request.
+        """
         async with self.replica.reader.single() as snapshot:
             warnings = list(await unprotected_branches(snapshot, repository, repository.settings.token_branches))
         with suppress(PistageError):  # settings can be saved while the provider is down
@@ -106,17 +124,17 @@ class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
         return warnings
 
 
-def _changed(known: Repository, sent: RepositorySettingsBody) -> Repository:
+def _changed(current: Repository, sent: RepositorySettingsBody) -> Repository:
     """Return the settings with the requested changes, except those to polling and the webhook."""
     if sent.webhook and sent.poll_s is not None:
         raise PistageError(Code.INVALID, "expected either poll_s or webhook, got both")
-    if sent.webhook and not known.forge:
+    if sent.webhook and not current.forge:
         raise PistageError(Code.INVALID, "webhook: only a Git provider has webhooks", hint="change poll_s instead")
     # Convert the request to one that adds a repository, to reuse the code that validates and applies its "marks". These
     # are the lists and flags among the settings, such as `untrusted_branches`.
     fields = {key: value for key, value in asdict(sent).items() if key != "webhook"}
-    marks = RepositoryBody(forge=known.forge, **fields)
-    refuse_bad_marks(marks)
+    as_add_request = RepositoryBody(forge=current.forge, **fields)
+    refuse_bad_marks(as_add_request)
     # A `hook_state` of None keeps the state that is stored when the change is applied.
-    settings = replace(known, forks=ForkRule(sent.forks or known.forks), hook_state=None)
-    return with_requested_marks(settings, known, marks)
+    settings = replace(current, forks=ForkRule(sent.forks or current.forks), hook_state=None)
+    return with_requested_marks(settings, current, as_add_request)  # `current` supplies what the request omits

@@ -1,7 +1,12 @@
 """Reads runs, tasks and their notifications from the state, and converts them to their API form.
 
-A run's "head" is its database row, or its API form without tasks. A "late" task has a part that is decided only during
-the run, such as a runtime expression or an approval. The column `late` holds the values of its runtime expressions.
+- "Head" has nothing to do with Git here. A variable `head` is a run's database row. The types `RunHead` and
+  `AttemptHead` are the API's summaries of a run without its tasks, and of an attempt without its steps.
+- A task `is_late` if a part of it is decided only during the run, such as a runtime expression or an approval. Its
+  column `late` holds the values of its runtime expressions.
+- A run's "caption" is what is displayed about it besides its name: its title, parameters and scheduled time.
+- A "call" is a task that adds another pipeline's tasks to the run. With a matrix, it has one "item" per combination.
+- A task's "awaited runs" are scheduled runs of other pipelines that it waits for.
 """
 
 from __future__ import annotations
@@ -119,7 +124,7 @@ def run_head(row: Row) -> RunHead:
 
 def _started_by(row: Row) -> StartedBy:
     trigger: Trigger = codec.from_json(Trigger, row["started_by"])
-    nominal = rfc3339(trigger.nominal)
+    nominal = rfc3339(trigger.nominal)  # the time for which a schedule started the run
     return {"kind": trigger.kind, "name": trigger.name, "nominal": nominal, "run": trigger.run_id or None}
 
 
@@ -143,7 +148,7 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     """Return a run with its tasks, attempts and steps. If `task_name` is given, include only that task."""
     head = await run_queries.head(snapshot, run_id)
     if head["finished_at"] is None:
-        snapshot.note_unfinished(run_id)
+        snapshot.note_unfinished(run_id)  # saves the later queries a check for compressed history
 
     # Here and in the helpers, a query is skipped if the rows at hand show that it is not needed.
     attempts = await task_queries.attempts_by_position(snapshot, run_id)
@@ -161,7 +166,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
 
     may_have_notices = bool(approvals) or State(head["state"]).is_terminal  # they announce approvals and the run's end
     notices = await notices_of(snapshot, run_id) if may_have_notices else []
-    # Only a late task can have `approve`. With `task_name`, the other tasks were not loaded, so any of them might.
+    # `warnings_view` has the stored warnings, and `warnings_of` adds a query for unknown approvers. Only a late task
+    # can have `approve`. With `task_name`, the other tasks were not loaded, so any of them might.
     may_need_approval = task_name is not None or _has_late_tasks(task_rows)
     warnings = await warnings_of(snapshot, head) if may_need_approval else warnings_view(head)
     if any(row["has_awaited_runs"] for row in task_rows):
@@ -169,10 +175,11 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
         warnings += map(plan_warning_view, awaited_run_warnings)
     body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=head["applied_index"])
     await _add_optional_fields(snapshot, head, task_rows, body)
-    await add_deployment_facts(snapshot, head, body)
+    await add_deployment_facts(snapshot, head, body)  # marks a rollback, and explains waits for paused environments
     body["critical_path"] = times.graph.critical_path()
     fallback_caption = _former_caption(task_rows) if head["caption"] is None else None
     caption = run_queries.caption_view(head, fallback_caption)
+    # `caption` and `git` replace the versions in the summary, which lack the fallback and the commit message.
     return {**run_head(head), **caption, "git": git_view(head["git"], with_message=True), **body}
 
 
@@ -197,7 +204,7 @@ async def _add_task_details(
     if any(row["finished_at"] for row in task_rows):
         times = await phase_queries.load_times(snapshot, run_id, task_name)
     else:
-        times = phase_queries.RunTimes(())
+        times = phase_queries.RunTimes(())  # no task has finished, so there are no times
     for task, row in zip(tasks, task_rows, strict=True):
         task["phases"] = [_phase(one) for one in times.phases_of(task["name"])]
         task["reuse"] = reuses.get(row["position"])
@@ -215,13 +222,18 @@ def _has_late_tasks(task_rows: Sequence[Row]) -> bool:
 
 async def _insert_run_titles(snapshot: Snapshot, tasks: Sequence[TaskAnswer], project: str) -> None:
     """Replace the run ids in each task's reason for waiting with titles such as "CI#12", in place."""
-    with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), project)
+    replace_ids_with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), project)
     for task in tasks:
-        task["waiting"] = with_titles(task["waiting"])
+        task["waiting"] = replace_ids_with_titles(task["waiting"])
 
 
 async def _add_optional_fields(snapshot: Snapshot, head: Row, task_rows: list[Row], body: Run) -> None:
-    """Add to `body` the fields that the response includes only if they are not empty."""
+    """Add to `body` the fields that the response includes only if they are not empty.
+
+    - `withheld`: the work that a run of an uploaded working tree skips, because it needs a secret, for example.
+    - `stop`: for a refused run, why its repository still starts no runs, such as an owner who has lost their role.
+    - `retry_obstacle`: what stands in the way of retrying the run.
+    """
     # The plan pins the versions of actions and called files. Only the pin of a file has a commit.
     called_commits = {pin["name"]: pin["commit"] for pin in json.loads(head["pins"]) if pin.get("commit")}
     if called_commits:
@@ -264,7 +276,7 @@ def plan_warning_view(warning: PlanWarning) -> Finding:
 
 
 def _former_caption(tasks: Sequence[Row]) -> Caption | None:
-    """Return the parameters to display for a run that an older version of Pistage created.
+    """Build a caption, with only the parameters, for a run that an older version of Pistage created.
 
     Older versions stored the parameters only inside the steps of the run's `tasks`. Run lists do not load tasks, so
     they cannot use this function.
@@ -345,8 +357,8 @@ async def _waiting_reasons(rows: list[Row], why_waiting: WhyWaiting) -> dict[int
     Checking all agents for a task is slow, so this yields to the event loop between tasks.
     """
     found: dict[int, tuple[str, bool]] = {}
-    for row in rows:
-        if found:
+    for index, row in enumerate(rows):
+        if index > 0:
             await asyncio.sleep(0)
         found[row["position"]] = why_waiting(row["run_id"], row["position"])
     return found
@@ -358,7 +370,7 @@ def _task(
     """Convert a task to its API form.
 
     `steps` has the step rows by attempt id and then by step id. `waits` is the result of `_waiting_reasons`. A task
-    that is not in it is shown as placeable, with no reason for waiting.
+    that is not in it has no reason for waiting, and is shown as "placeable": some known agent could run it.
     """
     spec = with_runtime_values(codec.from_json(Task, row["spec"]), json.loads(row["late"] or "[]"))
     waiting, is_placeable = waits.get(row["position"], ("", True))
@@ -412,9 +424,10 @@ def _cleanup_until(row: Row, spec: Task) -> int | None:
 
     Return None if the task has already finished or has nothing to clean up.
     """
-    # A cancelled run gives its cleanup tasks a deadline without cancelling them. A task that was cancelled itself
-    # cleans up only if it has cleanup steps.
-    is_cleaning = row["cancel_reason"] is None or spec.body.cleans_up
+    # Two kinds of tasks have a deadline. A task with `when: always` gets one when its run is cancelled. It is not
+    # cancelled itself, and all of it is cleanup. A cancelled task gets one too, which matters if it has cleanup steps.
+    is_cancelled = row["cancel_reason"] is not None
+    is_cleaning = spec.body.cleans_up if is_cancelled else True
     is_finished = State(row["state"]).is_terminal
     return row["cleanup_until"] if is_cleaning and not is_finished else None
 
@@ -545,7 +558,7 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
         step_id: {
             "cpu_s": measured[step_id].cpu_ms / 1000,
             "memory_bytes": measured[step_id].memory_bytes,
-            "cpus_reserved": resources.cpus_milli and resources.cpus_milli / 1000,
+            "cpus_reserved": resources.cpus_milli and resources.cpus_milli / 1000,  # None stays None
             "memory_reserved_bytes": resources.memory_bytes,
             "hint": usage_hint(loads[step_id], resources, peak_loads[resources] if all_steps_ran else None),
         }

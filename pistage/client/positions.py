@@ -81,22 +81,31 @@ class LinePosition:
     search of many runs. New lines are then recognized by their numbers, which increase within each log stream (a step's
     stdout or stderr).
 
-    A line without a newline yet is called open. The number of an open line may still change, so its new text is found
-    by counting the characters received since the stream's last complete line.
+    The master sends four kinds of JSON objects:
+
+    - A complete line.
+    - A "cut" line (`is_cut`): a part of a long line, which continues in the next object.
+    - An "open" line (`is_open`): text that has no newline yet.
+    - A gap: a marker for lost output.
+
+    Only the number of a complete line is final. In other lines, new text is therefore found by counting the characters
+    received since the stream's last complete line.
 
     For example, the client receives the open line "Down", and is disconnected. The new connection sends "Downloading"
     for that line. Four of its characters were received before, so `fresh` returns only "loading".
 
-    A gap is a marker for lost output. It ends the open line of its stream, and later text is a separate line. Search
-    responses have no such markers, but the loss can be inferred. The master sends an open line only before a loss, or
-    at the end of a response. If a complete line of any stream follows an open line, the response has not ended, so
-    there was a loss.
+    A gap "breaks off" the open line of its stream: later text is a separate line.
+
+    Search responses have no gap markers, so gaps are inferred. The master sends an open line in only two places: before
+    a gap, and at the end of a response. If a complete or cut line follows, the open line was not at the end, so it was
+    before a gap.
     """
 
     def __init__(self, offset: int = 0, limit: int | None = None, *, come_again: bool = False) -> None:
         self._next = offset  # the line at which the next request starts
         self._left = limit  # the limit minus the complete lines received, or None without a limit
-        self._lines_ended_by_gaps = 0  # number of open lines that a gap ended; they also count toward the limit
+        # The number of open lines that a gap broke off. They count for `is_done`, but not for the limit in requests.
+        self._lines_ended_by_gaps = 0
         self._comes_again = come_again
 
         # What all connections together have delivered.
@@ -244,7 +253,7 @@ class BytePosition:
     """Tracks how many raw log bytes a client has received, so that reading can resume after a disconnect.
 
     Reading starts at `offset`, whose unit is given by `by`: bytes, lines or chunks. `lines_max` limits the number of
-    lines.
+    lines, which are counted only if `by` is "line".
 
     Normally, only the remaining bytes are requested after a disconnect. Set `must_repeat` if a request cannot start in
     the middle of the output. The original request is then repeated, and the bytes that were already received are
@@ -258,7 +267,7 @@ class BytePosition:
         self._offset = offset
         self._lines_max = lines_max
         self._left = lines_max  # the limit minus the complete lines received, or None without a limit
-        self._must_repeat = must_repeat or by == "piece"
+        self._must_repeat = must_repeat or by == "piece"  # raw bytes do not show where a chunk ends
         self._received = 0  # bytes received after `offset`
         self._drop = 0  # bytes to drop because they were received before
 

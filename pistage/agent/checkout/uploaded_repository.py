@@ -1,11 +1,21 @@
-"""Builds the `.git` directory of one repository of an uploaded tree.
+"""Builds the `.git` directory of one repository in the working tree that `pistage run --remote` has uploaded.
 
 The upload is untrusted. The only uploaded files that Git reads are the packs, just as in a fetch from a server. The
 agent chooses their file names and their directory.
 
-`pistage.wire.uploaded_tree` describes the uploaded files. Repository 0 is the main one, and the others are submodules.
-A listing maps each path to its mode and object id. The uploaded packs omit the blobs and trees that follow from the
-working files and the listings, so the agent rebuilds those in a pack of its own.
+Repository 0 is the main one, and the others are submodules. Besides the working files, the upload has these files for
+each repository (see `pistage.wire.uploaded_tree`):
+
+- `listing` maps the path of each working file to a "row", such as `100644 blob ID`. It becomes Git's index, so all
+  working files are staged.
+- `committed` has the rows in which HEAD differs from the listing.
+- `refs-DEPTH` and `pack-DEPTH` have the refs and Git objects for a history of that depth.
+
+The packs omit the objects that can be computed from the working files and listings. The agent rebuilds those in a pack
+of its own.
+
+`parts` maps each path in the upload to the place of its content in a scratch file on the agent. `parts_of` reads that
+content. `files` is the checkout that is being assembled.
 """
 
 from __future__ import annotations
@@ -89,30 +99,30 @@ class RepositoryBuilder:
             variables = {"GIT_CEILING_DIRECTORIES": str(files.scratch)}
             words = ("index-pack", f"--object-format={self._algorithm}", name)
             await run_git(directory, *words, variables=variables, timeout_s=timeout_s)
-        await run_in_thread(self._add_to, files, parts, git, directory)
+        await run_in_thread(self._assemble, files, parts, git, directory)
 
-    def _add_to(self, files: CheckoutFiles, parts: Mapping[str, FilePart], git: GitFacts, directory: Path) -> None:
+    def _assemble(self, files: CheckoutFiles, parts: Mapping[str, FilePart], git: GitFacts, directory: Path) -> None:
         """Write the rebuilt pack and the index to `directory`, and add its contents to `files` as `.git`."""
         described = self._described
         listing = self._listing(parts)
         with (directory / "pack-rebuilt.pack").open("w+b") as file:
             pack = GitPackWriter(file, self._algorithm)
             self._add_blobs(pack, files, parts, listing)
-            staged = self._add_trees(pack, listing)
-            # The file "committed" lists the paths in which HEAD differs from the staged files.
+            staged_tree_id = self._add_trees(pack, listing)
             head_difference = parse_listing(self._read(parts, "committed"))
             if head_difference:
                 self._add_trees(pack, self._checked(with_difference(listing, head_difference)))
             (directory / "pack-rebuilt.idx").write_bytes(pack.finish())
         write_index(directory / "index", listing, self._algorithm)
         boundary = self._histories[-1].boundary  # the commits whose parents a shallow history leaves out
-        history = History(commit=described.commit, refs=self._refs(parts), boundary=boundary, staged=staged)
+        history = History(commit=described.commit, refs=self._refs(parts), boundary=boundary, staged=staged_tree_id)
         place = CheckoutRepository(prefix=self._prefix, url=os.fsdecode(described.url))
         if self._is_main:
             place = replace(place, branch=git.branch, default_branch=git.default_branch)
         submodules = described.submodules if self._has_submodules else ()
         urls = {os.fsdecode(name): os.fsdecode(url) for name, url in submodules}
         add_history(files, history, directory, place, urls)
+        # The Git LFS files whose content was uploaded also go into `.git/lfs/objects`.
         lfs = [path for path in map(os.fsdecode, listing) if f"{LFS_CONTENTS}{self._prefix}{path}" in parts]
         files.add_lfs_objects(self._prefix, lfs)
 
@@ -136,8 +146,8 @@ class RepositoryBuilder:
     ) -> None:
         """Add a blob for each working file whose content is the same as in Git.
 
-        A file can differ from its blob, for example if Git converts its line endings. The blobs of such files are in
-        the uploaded packs.
+        A file can differ from its blob, for example if Git converts its line endings. `pack.add` skips such a file,
+        because it does not hash to the listed id. Its blob is in the uploaded packs.
         """
         for name, row in listing.items():
             if (entry := files.entry_at(self._prefix + os.fsdecode(name))) is None:

@@ -8,7 +8,10 @@ For example, with the tasks `test`, `deploy` and `smoke`, each of which needs th
 as `test` has, while `deploy` still waits for approval.
 
 A deployment is superseded if a newer one took its place before it ran. It is ignored even if it needed no approval,
-unless a task that depends on it was skipped as a result.
+unless a task that depends on it was skipped as a result. If it did need approval, it also counts as a gate.
+
+A "call" is a task that runs another pipeline, whose tasks it contains. A rollback is a run that deploys an earlier
+version to one environment again.
 """
 
 from __future__ import annotations
@@ -43,12 +46,12 @@ class CheckedTask(NamedTuple):
     has_begun: bool  # has acquired its environment's lock
     is_rollback: bool
     approval: str | None  # the approval's state, once it has been requested
-    is_gated: bool  # a deployment with `approve`, or to an environment with approvers
+    is_gated: bool  # a deployment with `approve`, or to an environment with approvers; it may not be a gate yet
     is_superseded: bool = False  # a deployment whose place a newer one has taken
     has_bad_leg: bool = False  # a matrix that cannot succeed because of one of its jobs ("legs")
     pauses: str = ""  # the kinds of pauses that hold the deployment back, separated by spaces
-    # The deployment is superseded, and may be ignored even if it is not a gate. Older masters lack that rule, so this
-    # is False until all masters are upgraded.
+    # The same fact as `is_superseded`, but False until all masters are upgraded. It turns on a rule that older masters
+    # lack: a superseded deployment may be ignored even if it is not a gate.
     is_replaced: bool = False
     is_optional: bool = False  # its own condition skips it, or it has `when: failure`
     caller: str | None = None  # the call that contains it
@@ -81,31 +84,31 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     `failed_before` names the tasks that already failed for this commit. These are never ignored, because a new wait for
     approval must not hide a failure.
     """
-    # `behind` has the gates and all tasks that depend on them. `called_off` is the part of those that will never run,
-    # because an approval was denied or a deployment was cancelled.
+    # `behind` has the gates and all tasks that depend on them. `called_off` is the part of those that a denied approval
+    # or a cancelled deployment affects.
     behind, called_off = _behind_gates(tasks)
-    unfinished = {task.name for task in tasks if _is_undecided(task)}
+    undecided = {task.name for task in tasks if _is_undecided(task)}
     cancelled_unrun = {task.name for task in tasks if task.is_cancelled_unrun}
     replaced = _replaced_alone(tasks)
-    # The tasks to ignore: those that still wait behind a gate, those that will never run because a gate was called off,
+    # `unrun` has the tasks to ignore: those that still wait behind a gate, those cancelled behind a called-off gate,
     # and superseded deployments.
-    unrun = behind & unfinished
+    unrun = behind & undecided
     unrun |= called_off & cancelled_unrun
     unrun |= replaced
     counted = [task for task in tasks if task.name not in unrun or _is_among(task, failed_before)]
     if not all(State(task.state).is_terminal for task in counted):
         return None
-    # If nothing is ignored, the run's own state applies, unless a skipped task hides an earlier failure.
     ignores_tasks = len(counted) < len(tasks)
     worst = _first_failed_or_cancelled(counted)
     if worst is not None:
         reason = ReasonCode.TASK_ENDED.of(task=worst.name, cause=Reason.load(worst.reason)).dump()
-        return (State(worst.state), reason) if ignores_tasks else None
+        return (State(worst.state), reason) if ignores_tasks else None  # otherwise the run's own state is right
     is_rollback = any(task.is_rollback for task in tasks)
     for task in counted:
         if _hides_earlier_failure(task, failed_before, called_off, is_rollback=is_rollback):
             return State.FAILED, f"task {task.name!r} has not passed in an earlier run"
-    # Success needs evidence: a task outside the gates has passed, or only superseded deployments are ignored.
+    # A commit must not pass just because all of its tasks wait for approval, so a task outside the gates must have
+    # passed. That is not required if the only ignored tasks are superseded deployments.
     has_proof = any(_has_passed(task) for task in tasks if task.name not in behind)
     ignores_only_superseded = unrun == replaced
     if ignores_tasks and (has_proof or ignores_only_superseded):
@@ -153,8 +156,6 @@ def _hides_earlier_failure(
 
 def _replaced_alone(tasks: Sequence[CheckedTask]) -> set[str]:
     """Return the superseded deployments that may be ignored, and the cancelled calls that contain them.
-
-    A call is a task that runs another pipeline.
 
     The result is empty if a task that depends on a superseded deployment was skipped, because that task then never
     checked the commit. Optional tasks do not matter: they would have been skipped after a successful deployment too.

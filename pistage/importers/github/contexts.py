@@ -12,7 +12,11 @@ that is known only while a step runs. These functions build terms:
 
 A `scope` evaluates the expressions at one position in the workflow, for the matrix jobs whose indexes are in
 `scope.jobs`. `scope.planned` converts a term to a template expression, and `scope.word` to shell text such as
-`${NAME}`. `scope.conversion.change` tells the user about a difference from GitHub.
+`${NAME}`. `scope.conversion.change` tells the user about a difference from GitHub. These methods return a term:
+`scope.term` for a string with expressions, `scope.evaluate` for a `Tree`, `scope.constant` for a fixed value, and
+`scope.secret` for a secret's name.
+
+A `Tree` is a parsed expression. `github.ref == 'main'` is ("==", ("name", "github", "ref"), ("value", "main")).
 
 In templates, `~` joins strings. The condition `IS_QUEUED` holds in a merge queue, which Pistage runs as a pull request
 but GitHub does not.
@@ -51,7 +55,9 @@ _REF_NAME: Final = f".git.pull_request.number ~ '/merge' if {_IS_PULL} else .git
 
 def _event_condition(github_name: str) -> str:
     """Return the condition that the run's event is one of those that GitHub calls `github_name`."""
-    return among(".git.event", [event for event, (of_github, _) in EVENTS.items() if of_github == github_name])
+    # `EVENTS` maps each event of Pistage to its names on GitHub and on GitLab.
+    events = [event for event, (of_github, _of_gitlab) in EVENTS.items() if of_github == github_name]
+    return among(".git.event", events)
 
 
 #: The condition for each value of `github.event_name`. For example, "push" holds for several events of Pistage, among
@@ -83,7 +89,8 @@ def _pull_facts(is_pull: str) -> Iterator[tuple[str, Term]]:
     yield "event.pull_request", PlannedTerm(expression=is_pull, truth=is_pull)
 
 
-#: The properties of the `github` context. Names with the same value are separated by spaces.
+#: The properties of the `github` context. Names with the same value are separated by spaces. A term's `cases` maps each
+#: of its possible values to the condition under which it occurs.
 _NAMED: Final[Sequence[tuple[str, Term]]] = (
     ("event_name", replace(planned_choice(EVENT_NAMES, "push"), cases=EVENT_NAMES, variable="GITHUB_EVENT_NAME")),
     ("ref", planned_text(REF, "GITHUB_REF")),
@@ -185,7 +192,7 @@ class WorkflowContexts(Mutable):
     positions: Sequence[int] = (0,)
     # For each lowercase variable name, its name and value as written in the workflow.
     env: Mapping[str, tuple[str, str]] = field(default_factory=dict)
-    # For a step, the contexts of its job; `env` then holds only the step's own variables.
+    # None in the contexts of a job. In those of a step, it is the job's, and `env` holds only the step's own variables.
     of_job: WorkflowContexts | None = None
     steps: dict[str, bool] = field(default_factory=dict)  # for the ID of each earlier step, whether it is a script
     env_scripts: str = ""  # the earlier scripts that write to $GITHUB_ENV
@@ -314,7 +321,8 @@ class WorkflowContexts(Mutable):
             # A value that is exactly one secret stays a reference to that secret. Any other is read from the variable.
             return term if term.secret else running_variable(variable)
         # An earlier script may have changed a variable of the job, so only the shell knows its current value.
-        if self.of_job is None and self.has_own_script and variable.isidentifier():
+        is_job_variable = self.of_job is None
+        if is_job_variable and self.has_own_script and variable.isidentifier():
             if self.assumed is None:
                 return running_variable(variable)
             self.assumed[variable] = None
@@ -341,7 +349,8 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
     contains shell syntax. A value with shell syntax is therefore pasted as literal text, but only if the workflow file
     itself contains the value.
 
-    Raise `VariesError` if a value must be pasted and differs between matrix jobs.
+    Raise `VariesError` if a value must be pasted and differs between matrix jobs. The caller then converts one copy of
+    the step for each value.
     """
     parts = parts_of(text)
     masked = "".join(part if isinstance(part, str) else "\0" for part in parts)  # each expression becomes one NUL
@@ -389,8 +398,15 @@ def _has_shell_syntax(texts: Mapping[int, str], quoting: str, before: str) -> bo
         return True
     if quoting == "'":  # nothing else is special inside single quotes
         return False
-    allowed = _OPTIONS if before[-1:].isspace() else WORD
-    return not all(WORD.fullmatch(text) or allowed.fullmatch(text) for text in texts.values())
+    starts_word = before[-1:].isspace()
+    return not all(_is_plain(text, starts_word=starts_word) for text in texts.values())
+
+
+def _is_plain(text: str, *, starts_word: bool) -> bool:
+    """Return whether `text` is one plain word or, at the start of a word, options such as `--release --locked`."""
+    if WORD.fullmatch(text):
+        return True
+    return starts_word and _OPTIONS.fullmatch(text) is not None
 
 
 def _may_be_whole_script(term: Term, quoting: str, before: str, after: str) -> bool:

@@ -5,7 +5,8 @@ A `Draft` is a dict that becomes a part of the generated pipeline file. A term i
 a budget that limits the import's time, at one unit for every 100 characters of text.
 
 An `ExpressionScope` evaluates expressions once for each matrix job whose index is in its `jobs`. A step's scope may
-have fewer of them than its job's scope. `KnownTerm.texts` has the results by that index.
+have fewer of them than its job's scope. `KnownTerm.texts` has the results by that index. So `job` is always the GitHub
+job, and `jobs` are the combinations of its matrix.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ class UploadedArtifact(Mutable):
     name: str
     written: str  # the name in the workflow, with `*` for the parts that differ between matrix jobs
     at: SourcePosition
-    options: Draft
+    options: Draft  # the artifact's entry in the task's `artifacts`
     problem: str = ""
     # True if a script first copies the files to a directory that is named like the GitHub artifact.
     is_copy: bool = False
-    is_of_matrix: bool = False
+    is_of_matrix: bool = False  # several matrix jobs upload it
 
 
 class JobDraft(Mutable):
@@ -54,8 +55,11 @@ class JobDraft(Mutable):
     # image, and "" while no image is chosen.
     language: str = ""
     images: dict[int, str] = field(default_factory=dict)  # the chosen image, by the index of the matrix job
-    toolchains: dict[str, dict[int, str]] = field(default_factory=dict)  # the images that `setup-*` actions chose
-    tools: dict[str, dict[int, str]] = field(default_factory=dict)  # the version of each tool, by matrix job
+    # A `setup-*` action adds to one of the next two fields. `toolchains` has the languages that need their official
+    # image, as in {"rust": {0: IMAGE}}, and `images` is chosen from those. `tools` has what the task's key `tools`
+    # installs, as in {NAME: {0: VERSION}}. The inner keys are the indexes of matrix jobs.
+    toolchains: dict[str, dict[int, str]] = field(default_factory=dict)
+    tools: dict[str, dict[int, str]] = field(default_factory=dict)
     set_up: set[str] = field(default_factory=set)  # the languages and programs that actions have set up
     runs_programs: bool = False  # a script may need more than the image has
     caches: list[Draft] = field(default_factory=list)  # the caches to restore before the next script
@@ -85,7 +89,10 @@ class ActionStep(Frozen):
     """A GitHub Actions step with `uses`, during its conversion.
 
     `given` holds the inputs in the step's `with`. The action's converter removes those that it handles. Any input that
-    remains becomes a `todo`.
+    remains becomes a `todo`, which tells the user to convert it by hand.
+
+    A method's parameter `key` is the name of such an input. A parameter `source` is text as written in the workflow,
+    which may contain expressions.
     """
 
     job: JobDraft
@@ -97,9 +104,10 @@ class ActionStep(Frozen):
     state: str  # the status of the job in which the step runs: `success`, `failure` or `always`
     is_certain: bool  # the step has no condition other than `state`, for the matrix jobs in scope
     id: str = ""
-    # True if only the shell can evaluate the step's `if`. The converted step then starts whatever the result is.
+    # True if only the shell can evaluate the step's `if`. The converted step then always starts, and its script must
+    # test the condition.
     is_tested_by_script: bool = False
-    # A script step that prepares this one, if the action becomes `build` or `dep`.
+    # An extra script step that runs first. It computes values for a `build` or `dep` step, which has no script itself.
     preparation: Draft = field(default_factory=dict)
 
     @property
@@ -134,7 +142,10 @@ class ActionStep(Frozen):
         return [one for one in entries if one and not one.startswith("#")]
 
     def disclose(self, key: str) -> None:
-        """Treat the secrets in the input `key` as `vars`, because an image name is public. Credentials stay secret."""
+        """Turn `secrets.NAME` into `vars.NAME` in the input `key`, which holds image names. Those are public.
+
+        A secret whose name looks like that of a credential (`SECRET_LIKE`) is left alone.
+        """
         for name in re.findall(r"\bsecrets\.(\w+)", self.given.get(key, "")):
             if not SECRET_LIKE.search(name):
                 self.given[key] = re.sub(rf"\bsecrets\.{name}\b", f"vars.{name}", self.given[key])
@@ -162,7 +173,8 @@ class ActionStep(Frozen):
         """Let `preparation` evaluate a string with expressions, and pass it to the step in `variable`."""
         # Any variables and secrets that the expressions need are added to `preparation`, not to the step itself.
         preparation_scope = replace(self.scope, step=self.preparation)
-        word = replace(self, scope=preparation_scope).word(source)
+        preparing_step = replace(self, scope=preparation_scope)
+        word = preparing_step.word(source)
         if "secrets" in self.preparation:
             raise NotConvertedError("a secret cannot be a part of a name or an option: write that part literally")
         self.prepare(f'printf \'%s\\n\' "{word}" >"$PISTAGE_ENV/{variable}"')
@@ -181,7 +193,8 @@ class ActionStep(Frozen):
 
         An entry `key=value` drops the input only if it has that value.
         """
-        for key, _, value in (one.partition("=") for one in keys.split()):
+        for entry in keys.split():
+            key, _, value = entry.partition("=")  # `value` is "" if the entry applies to every value
             if key in self.given and value in {"", self.given[key]}:
                 del self.given[key]
                 self.job.conversion.drop(self.at, f"'{key}' of {self.name}: {reason}")
@@ -190,12 +203,13 @@ class ActionStep(Frozen):
         """Pass inputs to the step's script in environment variables, given as in `{"username": "HUB_USER"}`.
 
         Return `export` commands for the values that only the shell can compute. Put them at the start of the script.
+        All other values are added to the step's `env` or `secrets`. Unlike `export`, this does not use `preparation`.
         """
         assignments = (self.scope.set_variable(name, self.source(key)) for key, name in variables.items())
         return "".join(f"export {one}\n" for one in assignments if one)
 
     def need(self, *tools: str) -> None:
-        """Add the tools that the action's commands call, unless a set-up action chooses their versions."""
+        """Add the tools that the action's commands call, in any version ("*") unless a set-up action chooses one."""
         for name in (one for one in tools if one not in self.job.toolchains):
             self.job.tools.setdefault(name, dict.fromkeys(self.job.scope.jobs, "*"))
 

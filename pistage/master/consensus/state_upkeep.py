@@ -47,8 +47,11 @@ class StateUpkeep:
     `_next` is the generation in preparation. `_next.open(write)` calls `write` to create its file, unless an earlier
     call has completed that file. `_next.catch_up` then applies the entries that were committed in the meantime.
 
-    The Raft log may have dropped those entries by then. `kept_log` therefore keeps a copy of them for its `receivers`,
-    the masters that are receiving a snapshot. `fetch_progress` describes a running download, for status reports.
+    The sender's Raft log may have dropped those entries by then. Each master's `retention.kept_log` therefore saves
+    them in temporary files for its `receivers`, the masters that are downloading a snapshot from it.
+
+    `driver.step` passes an event to the Raft node. `writer` writes the Raft log, and `applier` applies its committed
+    entries to the state in use. `fetch_progress` describes a running download, for status reports.
     """
 
     def __init__(
@@ -75,7 +78,7 @@ class StateUpkeep:
         self._snapshot_wanted = asyncio.Event()
         self.fetch_progress: ProgressLog | None = None
         self._next = NextState(state_path(data_dir, durable_log.generation + 1))
-        self._next_used_s = time.monotonic()  # when the last fetch ended; a download that stays idle is discarded
+        self._fetch_ended_s = time.monotonic()  # a download that stays idle for long after this time is discarded
         self._rebuild_after_s = 0.0  # the monotonic time before which no further rebuild is tried
         self._needs_upkeep = asyncio.Event()
 
@@ -102,7 +105,7 @@ class StateUpkeep:
                 fetched = await _unless_set(self._snapshot_wanted, self._fetch(self._wanted_snapshot))
                 if fetched:
                     await self._install(fetched)
-                self._next_used_s = time.monotonic()
+                self._fetch_ended_s = time.monotonic()
             else:
                 rebuilt = await _unless_set(self._snapshot_wanted, self._free_space())
                 if rebuilt:
@@ -118,10 +121,12 @@ class StateUpkeep:
     async def _fetch(self, wanted: raft.InstallSnap) -> StateDatabase | None:
         """Download a snapshot, or resume an earlier download, and bring it up to date. Return None after a failure.
 
-        The "source" is the master that sends the snapshot. Once the snapshot is installed, the source assumes that the
-        logs of both masters match up to the snapshot's index. A resumed download may have come from an earlier leader,
-        though. It is therefore used only if the source answers `fetch_entries`, which confirms that the source has
-        applied that index too.
+        The "source" is the master that sends the snapshot. It will assume that both logs match up to the snapshot's
+        index, so it must have applied that index itself:
+
+        - For a new download that is certain, because the source has made the snapshot.
+        - A resumed download may be from an earlier leader. It is used only if the source answers `fetch_entries`, which
+          confirms that it has applied the index.
         """
         log.info("fetching a snapshot at index=%d or later from master=%s", wanted.index, wanted.source)
         progress = self.fetch_progress = ProgressLog("catching up from a snapshot")
@@ -184,9 +189,10 @@ class StateUpkeep:
         await self._delete_former(former)
 
     async def _free_space(self) -> StateDatabase:
-        """Delete unused temporary files and vacuum the state, after each change.
+        """Vacuum the state after each change, and delete the files of abandoned snapshot transfers.
 
-        This runs until it is cancelled, unless the state needs a rebuild. It then returns the rebuilt copy.
+        This runs until it is cancelled, with one exception. A state file of an earlier release cannot shrink in place.
+        Once it is half empty, it is rebuilt, and the rebuilt copy is returned.
         """
         result = VacuumResult.DONE
         kept = self._retention.kept_log
@@ -212,7 +218,7 @@ class StateUpkeep:
     def _is_fetch_abandoned(self) -> bool:
         """Return whether no download will be resumed: this master leads, or has not fetched for a long time."""
         is_leader = self._driver.node.leadership is not None
-        return is_leader or time.monotonic() - self._next_used_s > snapshots.UNUSED_S
+        return is_leader or time.monotonic() - self._fetch_ended_s > snapshots.UNUSED_S
 
     async def _rebuild(self) -> StateDatabase | None:
         """Copy the state into a smaller file that supports incremental vacuum. Return None if that fails."""
@@ -238,7 +244,8 @@ class StateUpkeep:
         """Apply the last entries to the rebuilt state, and continue with it."""
         async with self._applier.paused():
             with self._close_if_interrupted():
-                former = await self._switch_to(state) if await self._record_rebuilt(state) else None
+                is_recorded = await self._record_rebuilt(state)
+                former = await self._switch_to(state) if is_recorded else None
         if former is None:
             await self._next.discard()
             return

@@ -9,7 +9,11 @@ A "part" is one such (step, stream) pair. A "stub" is a pointer to an attempt's 
 `ATTEMPT.sealing` is a compacted file that is being written, and `ATTEMPT.mending` holds copies fetched for a repair.
 
 A `Stream` describes one part: `end` counts the bytes that the step printed, and `kept` those in the plain file. The two
-differ if the log has gaps, for example because of a size limit.
+differ if the log has gaps, for example because of a size limit. A `StepStream` is the key of a part within its attempt,
+and a `StreamKey` adds the attempt's id. Each run also has a file `index`, with a record for each chunk of its logs.
+
+`OutputStore.seal` replaces an attempt's plain files with the compacted file. It does nothing and returns False if the
+plain files no longer match the given "stamps", their sizes and modification times.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ _SCAN_EVERY_S = 3_600.0  # the scan finds plain files that the queue has missed,
 _WAITING_MAX = 10_000  # maximum queue length; the next scan finds the remaining attempts
 _ATTEMPTS_AT_ONCE = 64  # the steps of a run's attempts are read from the state with one query
 _ROWS_AT_ONCE = 500
-_CHECK_EVERY_S = 60.0
+_CHECK_EVERY_S = 60.0  # the longest wait between two checks of the queue
 _TURN_S = 0.02  # work for this long, then pause for the same time
 T = TypeVar("T")
 
@@ -156,8 +160,9 @@ class LogCompactor:
         # The next retry delay in seconds, for each attempt that is in the heap or is being compacted. Its size is
         # therefore the length of the queue.
         self._pauses: dict[str, float] = {}
-        # For each attempt in the heap, the ids of the runs to which it may belong. The state compresses the rows of
-        # old runs, and an attempt's rows can then be read only by naming its run.
+        # For each attempt in the heap, run ids among which is that of its own run. `on_applied` only knows all the runs
+        # that a command has changed. The ids are needed because the state compresses the rows of old runs, and only
+        # `snapshot.of_runs(ids)` can read those.
         self._scopes: dict[str, tuple[str, ...]] = {}
         self._has_queued = asyncio.Event()
         self._has_room = asyncio.Event()
@@ -279,7 +284,9 @@ class LogCompactor:
             details = await snapshot.of_runs([run_id])
             ended_ids = await log_queries.ended_among(details, attempt_ids)
             run_ended_at = await log_queries.end_of_probing_run(snapshot, run_id)
-        if run_ended_at is not None:  # the run has finished, and has had probes
+        if run_ended_at is not None:
+            # The run has finished, and has logs of probes that were deleted from the state. All its other attempts are
+            # in `ended_ids`.
             probe_ids = [attempt_id for attempt_id in attempt_ids if attempt_id not in ended_ids]
             await self._seal_deleted_probes(run_id, run_ended_at, probe_ids)
         # Leave half of the queue for attempts that have just finished.
@@ -365,16 +372,17 @@ class LogCompactor:
         outcomes: dict[str, CompactionOutcome] = {}
         to_compress: list[_EndedAttempt] = []
         for attempt in attempts:
-            files = stamps[attempt.id]
-            if files and run_index.compacted_path(directory, attempt.id).exists():
+            plain_stamps = stamps[attempt.id]  # empty if the attempt has no plain files
+            if plain_stamps and run_index.compacted_path(directory, attempt.id).exists():
                 # A crash left these plain files next to the compacted file. Passing no new file only deletes them.
-                is_done = await self._store.seal(run_id, attempt.id, None, files)
+                is_done = await self._store.seal(run_id, attempt.id, None, plain_stamps)
                 outcomes[attempt.id] = CompactionOutcome.SEALED if is_done else CompactionOutcome.LATER
-            elif files:
+            elif plain_stamps:
                 # This includes plain files next to a stub, which are logs that arrived after the archiving.
                 to_compress.append(attempt)
             elif attempt.has_printed and not run_index.is_compacted(directory, attempt.id):
-                # The logs that the agent reported have not arrived yet. `is_complete` below postpones the attempt.
+                # There are no plain files, no compacted file and no stub, so the logs that the agent reported have not
+                # arrived yet. `is_complete` below postpones the attempt.
                 to_compress.append(attempt)
         streams = await self._streams(directory, {attempt.id for attempt in to_compress}) if to_compress else {}
         for attempt in to_compress:
@@ -390,7 +398,11 @@ class LogCompactor:
         return outcomes
 
     async def _streams(self, directory: Path, attempt_ids: Collection[str]) -> Mapping[StreamKey, Stream]:
-        """Return the state of these attempts' log streams, from the store if it has it, or else from the index."""
+        """Return the state of these attempts' log streams.
+
+        The store has it in memory while the run is open for writing. Otherwise it is read from the run's index, up to
+        the first record that is malformed (not `is_sound`) or does not continue its stream.
+        """
         known = await self._store.streams(directory.name, attempt_ids)
         if known is not None:
             return known

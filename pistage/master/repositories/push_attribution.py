@@ -1,7 +1,11 @@
 """Queries a Git provider for what Git itself cannot report: a repository's identity, and who pushed to its refs.
 
 A branch "moves" when it points to a new commit. The move is "unconfirmed" until a push in the provider's history
-explains it. A repository, in contrast, moves when it is renamed or transferred to another owner.
+explains it.
+
+A repository is "relocated" if it was renamed, or transferred to another owner. It is "replaced" if a different
+repository now has its address. The provider's id for it, `forge_id`, survives a relocation, and so tells the two apart.
+Its `fence` is the version of its stored record: a command is rejected if the record has changed since it was read.
 
 A repository's `standing` is the stored result of the last check of its identity, such as `SAME` or `REPLACED`. A `span`
 is a ref's move by one or more pushes, and is "traced" if all of these pushes are known.
@@ -38,7 +42,10 @@ _COMMITS_AT_ONCE: Final = 8  # concurrent requests for pull requests
 
 
 class PushTracker:
-    """Records a repository's identity and push history from its Git provider in the state. Used on the leader."""
+    """Records one repository's identity and push history from its Git provider in the state. Used on the leader.
+
+    `identify`, `follow` and `doubt` record the identity. The methods named `hear` fetch and record pushes.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -54,8 +61,10 @@ class PushTracker:
 
         The id that the Git provider reports is compared with the recorded id:
 
-        - If they match, return None.
-        - If they differ, raise PistageError. If the repository has moved, raise as `follow` does.
+        - If they match, or no id is recorded yet, record the id and return None.
+        - If they differ, raise PistageError `conflict`.
+        - In both cases, a relocation is recorded and raised instead: `stale_fence` for a rename, because the caller's
+          `repository` is then outdated, and `conflict` for a transfer.
         - If the provider cannot report the id, return its error. But if the repository is already known to be replaced
           or transferred, raise the error for that.
         """
@@ -74,7 +83,7 @@ class PushTracker:
             await self._raise_if_relocated(repository, found)
         await self._record_identity(repository, found)
         if self.is_replaced:
-            await self.follow(repository, at_forge)  # raises a more specific error if the original has moved
+            await self.follow(repository, at_forge)  # raises a more specific error if the original was relocated
             raise replaced_error(repository)
         return None
 
@@ -82,18 +91,19 @@ class PushTracker:
         """Record the ids that the provider has reported, and update `is_replaced`, unless nothing has changed."""
         is_same = found.id == repository.forge_id and repository.standing == RepositoryStanding.SAME
         knows_organizations = self._replica.command_version >= versions.ORGANIZATIONS_SINCE
-        organization_id = found.organization_id if knows_organizations else None
+        organization_id = found.organization_id if knows_organizations else None  # None keeps the stored id
         is_current = is_same and organization_id in {None, repository.organization_id}
-        # The `repository` record may be older than these two flags, so check them too.
+        # `repository` may have been read before `is_replaced` or `_is_doubted` was set, so check those too.
         if not is_current or self.is_replaced or self._is_doubted:
             command = IdentifyRepository(
                 repository_id=repository.id, fence=repository.fence, forge_id=found.id, organization_id=organization_id
             )
-            self.is_replaced = (await self._replica.propose(command)).value["standing"] != RepositoryStanding.SAME
+            outcome = await self._replica.propose(command)  # the state machine compares the id with the recorded one
+            self.is_replaced = outcome.value["standing"] != RepositoryStanding.SAME
             self._is_doubted = False
 
     async def follow(self, repository: StoredRepository, at_forge: ForgeRepository) -> None:
-        """Look for a repository by its id, because its address no longer leads to it. Return if it has not moved.
+        """Look for a repository by its id, because its address no longer leads to it. Return unless it was relocated.
 
         Raises PistageError `stale_fence` after recording a rename, and `conflict` after recording a transfer.
         """
@@ -113,15 +123,15 @@ class PushTracker:
             return  # GitLab renames such a project to NAME-deletion_scheduled-ID
         path = checked_path(found.path, ForgeKind.GITLAB)  # GitLab has the most permissive rules for paths
         # Until all masters can record a rename, requests follow the provider's redirects.
-        is_recorded = self._replica.command_version >= versions.RENAMES_SINCE
-        if is_recorded:
+        can_record_rename = self._replica.command_version >= versions.RENAMES_SINCE
+        if can_record_rename:
             await self._replica.propose(
                 IdentifyRepository(repository_id=repository.id, fence=repository.fence, forge_id=found.id, path=path)
             )
         if not has_same_owner(path, repository.settings.path):
             self.is_replaced = True
             raise _transferred_error(repository, path)
-        if is_recorded:
+        if can_record_rename:
             log.info("repository=%s was renamed to %s at its Git provider", repository.name, path)
             raise PistageError(Code.STALE_FENCE, "the repository was renamed just now")
 
@@ -170,7 +180,7 @@ class PushTracker:
         """Record moves of branches for which no push was known, before their runs are created.
 
         Each such branch is unconfirmed unless, or until, the provider's history explains the move. This is only
-        for a cluster with masters of 0.5.0, which cannot record protection.
+        for a cluster with masters of 0.5.0, which cannot record which branches the provider protects.
         """
         if moves and self._replica.command_version == versions.ENVIRONMENT_RULES_SINCE:
             command = NoteMoves(repository_id=repository_id, moves=tuple(moves), default_branch=default_branch)
@@ -183,7 +193,8 @@ class PushTracker:
         """
         async with self._replica.reader.single() as snapshot:
             unconfirmed_at = await suspension_queries.last_unconfirmed_at(snapshot, repository_id)
-        # Without an unconfirmed move, `unconfirmed_at` is 0, so both periods ended long ago.
+        # Two periods start with an unconfirmed move. Its push is looked for during `_LAG_MAX_MS`, but tasks wait for it
+        # only during `MOVE_WAIT_MS`, and then fail. Without such a move, `unconfirmed_at` is 0, so both are over.
         self.expects_pushes = self._replica.now_ms() < unconfirmed_at + _LAG_MAX_MS
         is_awaited = self._replica.now_ms() < unconfirmed_at + MOVE_WAIT_MS
         await self.hear(repository_id, at_forge, pages=_PAGES_MAX if is_awaited else 1)
@@ -194,14 +205,15 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
     """Ask the Git provider which users caused a run, for example by pushing, and record the answer.
 
     This is done before `task` is approved. Providers report pushes with a delay, so the query is repeated for as long
-    as the information may still arrive.
+    as the information may still arrive, which is until `causes.awaited_until`. Nothing is asked while some master is
+    too old to record pushes.
     """
     tracker = PushTracker(replica)
     is_repeat = False
     while replica.command_version >= versions.PUSHES_SINCE:
         async with replica.reader.snapshot() as snapshot:
             causes = await approval_queries.causes_of_waiting(snapshot, run_id, task)
-            if causes is None:
+            if causes is None:  # the task does not wait for approval, or only for that of a fork's commit
                 return
             repository = await repository_queries.with_id(snapshot, causes.repository_id)
             # The commits that these pushes added, except those already known to come from a merged pull request.

@@ -2,15 +2,19 @@
 
 When an attempt ends, `end` gives its task the first of these outcomes that applies:
 
-1. The task fails, because the volumes that it shares with other tasks were lost.
+1. The task fails, because the volumes that it shares with other tasks were lost. `_fails_for_volumes` has exceptions.
 2. It is queued again without using a retry, because the agent returned the attempt before any step started.
-3. It waits again, because the attempt was a probe of `wait.every` whose condition is not met yet.
+3. It waits again, because the attempt was a probe whose condition is not met yet. A "probe" is an attempt of a task
+   that polls for a condition with `wait.every`.
 4. It is queued again without using a retry, because the Git provider is down and `provider_wait_ms` has not passed.
 5. It is retried, if it has retries left for this class of failure. `counted` holds its failures by class.
 6. It finishes with the attempt's result.
 
 A cancelled task is never queued again. A "gang" is a group of tasks that must share one agent. After a task changes,
-`states.settle` queues or skips the tasks that depend on it, and updates the run's state.
+`states.settle` queues or skips the tasks that depend on it, and updates the run's state. `queued_tasks.announce` hands
+a queued task to the scheduler.
+
+`command_version` is the newest version of the Raft commands that all masters support.
 """
 
 from __future__ import annotations
@@ -161,9 +165,11 @@ UPDATE task SET reason = :reason
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = :attempt) AND reason != :reason
 AND (:is_pull OR NOT EXISTS (SELECT 1 FROM step WHERE attempt_id = :attempt))
 """
-# Records whether the attempt ?3 waits for capacity (?1), and since when (?2). `unplaced_at` is NULL unless it waits.
-# `(unplaced_at IS NULL) = ?1` holds in two cases: a wait begins (NULL, and ?1 is true), or a wait ends (not NULL, and
-# ?1 is false). A repeated report is neither, so it keeps the original time.
+# Sets `unplaced_at`: since when a task has waited for capacity on its agent, or NULL if it does not wait.
+# ?1 is whether it waits now, ?2 the current time, and ?3 its attempt. The last condition lets only a change through:
+# - A wait begins: `unplaced_at` is NULL, and ?1 is true.
+# - A wait ends: `unplaced_at` is set, and ?1 is false.
+# A repeated report is neither, so it keeps the original time.
 _NOTE_PLACE = """
 UPDATE task SET unplaced_at = IIF(?1, ?2, NULL)
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?3) AND (unplaced_at IS NULL) = ?1
@@ -243,7 +249,7 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
         tx.db.execute(_KEEP_REPORT, (event.reports, event.attempt_id))
     if event.summary is not None:
         summaries.store(tx, event.attempt_id, event.summary)
-    if event.share is not None:
+    if event.share is not None:  # this job's share of a `split`: its durations, and what a retry must run
         splits.note_report(tx, event.attempt_id, event.share)
     if event.missing_volume:
         (gang,) = tx.db.execute(f"SELECT task.gang {_OF_ATTEMPT}", (event.attempt_id,)).fetchone()
@@ -344,12 +350,15 @@ def _take_back(
 ) -> bool:
     """Accept an attempt that its agent has returned, and queue the task again unless it was cancelled.
 
-    Return False, without queuing the task, if the attempt does not count as returned.
+    Return whether the attempt counts as returned. It does not if a step has started, or if the task was returned too
+    often. Nothing is changed then.
     """
     times = returned_attempts.mark_returned(tx, key, attempt_id, result)
     if times is None:
         return False
     if cancel_reason is None:
+        # The task keeps its original `ready_at`, so that its `queue_timeout` does not restart. `not_before` is the
+        # earliest time at which it may be scheduled again.
         ready_at, not_before = times
         _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, is_returned=True)
         queued_tasks.announce(tx, *key.id, not_before=not_before)
@@ -478,7 +487,7 @@ def _advance_matrix(tx: Transaction, key: TaskKey, result: Result) -> bool:
         return False
     for leg in legs.next_of(tx, key.run_id, matrix.position):
         states.queue_task(tx, leg)
-    waits.park_if_idle(tx, key.run_id)
+    waits.park_if_idle(tx, key.run_id)  # if the run now only waits, free its slot in its queue
     return True
 
 
@@ -486,7 +495,7 @@ def _advance_matrix(tx: Transaction, key: TaskKey, result: Result) -> bool:
 # Both conditions must hold:
 # - EXISTS: a task of its gang was cancelled, or has failed without `may_fail`. The run then cannot pass, and every
 #   retry repeats this task too.
-# - NOT EXISTS: no pending task, apart from its own call, is waiting for its success.
+# - NOT EXISTS: no pending task is waiting for its success, apart from the task that called its pipeline (`call_of`).
 _IS_RESULT_UNUSED = """
 SELECT 1 FROM task AS job JOIN task AS own ON own.run_id = ?1 AND own.position = COALESCE(job.leg_of, job.position)
 WHERE job.run_id = ?1 AND job.position = ?2
@@ -502,6 +511,7 @@ _KEEP_USAGE = "UPDATE step SET cpu_ms = ?, memory_bytes = ? WHERE attempt_id = ?
 _KEEP_REPORT = """
 INSERT INTO test_report (attempt_id, run_id, position, summary) SELECT id, run_id, position, ? FROM attempt WHERE id = ?
 """
+# `late` holds the values of the task's runtime expressions. A new row has none.
 _KEEP_OUTPUTS = """
 INSERT INTO task_values (run_id, position, late, outputs) VALUES (?, ?, '[]', ?)
 ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
@@ -509,6 +519,7 @@ ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
 
 
 def _load_task(db: sqlite3.Connection, key: TaskKey) -> Task | None:
+    # `legs.SPEC` is the task's plan. A matrix job without a plan of its own uses that of its matrix.
     (spec,) = db.execute(f"SELECT {legs.SPEC} FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
     task: Task | None = codec.from_json_or_none(Task, spec)  # a task with a corrupt plan is not retried
     return task
@@ -517,8 +528,8 @@ def _load_task(db: sqlite3.Connection, key: TaskKey) -> Task | None:
 def _retry(
     tx: Transaction, key: TaskKey, task: Task, counted: dict[str, int], *, attempt_id: str, result: Result
 ) -> None:
-    tries = sum(counted.values())
-    ready_at = tx.at + _delay_ms(task.retry.backoff, tries - 1, attempt_id)
+    failure_count = sum(counted.values())
+    ready_at = tx.at + _delay_ms(task.retry.backoff, failure_count - 1, attempt_id)
     grown = with_more_memory(task, _largest_memory(tx.db)) if result.failure is FailureClass.OOM else None
     if grown is not None:
         _grow(tx, key, grown)
@@ -539,7 +550,7 @@ def _wait_for_provider(
 ) -> None:
     """Queue a task again during an outage of its Git provider. `tries` counts its earlier attempts in this outage."""
     (gang,) = tx.db.execute(f"SELECT task.gang {_OF_ATTEMPT}", (attempt_id,)).fetchone()
-    returned_attempts.release(tx, key, attempt_id, gang)
+    returned_attempts.release(tx, key, attempt_id, gang)  # marks the attempt as returned, as in outcome 2
     ready_at = min(until, tx.at + _delay_ms(provider_waits.BACKOFF, tries, attempt_id))
     _queue_again(
         tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, until=until, is_returned=True

@@ -1,8 +1,19 @@
 """Queries for the tasks with `wait`, and for the scheduled runs that they wait for.
 
-`time_result` has the latest run of each occurrence of a schedule, whose scheduled time is `nominal`. That run can start
-further runs through `after` rules, and `time_follower` has those. A "path" identifies one of these runs by the ids of
-the rules that lead to it, such as "/RULE1/RULE2". The path "" means the scheduled run itself.
+An "occurrence" is one scheduled time (`nominal`) of a schedule. Its run can start further runs through `after` rules. A
+"path" identifies one of these runs by the ids of the rules that lead to it, such as "/RULE1/RULE2". The path "" means
+the scheduled run itself.
+
+- `time_result` has a row per occurrence: the id of its latest scheduled run, and the combined state of all its runs.
+- `time_follower` has a row per path: the id and state of that one run.
+
+A wait is "due" at `wait_due_at`, when the leader must check it again. A column `definition` is a pipeline's name. CROSS
+JOIN only fixes the order in which SQLite reads the tables. The SQL uses three imported fragments:
+
+- `WAIT` is a task's key `wait` as JSON, or NULL.
+- `RUN_DEADLINES` is a SELECT of the running runs that have a `run_timeout`, each with its `deadline`.
+- `ORIGINAL_TASK` is the (run id, position) of the task that really ran. That is an earlier task if a retry of the run
+  has carried its result over, or if `reuse` has. Otherwise it is the task itself.
 """
 
 from __future__ import annotations
@@ -49,7 +60,8 @@ SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE repository_id = ?3 AND (name = ?2
   SELECT git_file FROM run WHERE project = ?1 AND name = ?2 AND git_ref = 'refs/heads/' || ?4 AND repository_id = ?3
   ORDER BY id DESC LIMIT 1))
 """
-# The `after` rule of a pipeline, once with each pipeline that the rule follows.
+# Selects the pipelines after which a pipeline runs, each with the id of the `after` rule that says so. The parameters
+# are the project and the name of the downstream pipeline.
 _UPSTREAMS: Final = """
 SELECT after_rule.id, pipeline FROM after_rule JOIN after_pipeline ON after_id = after_rule.id
 WHERE after_rule.project = ? AND definition = ? ORDER BY pipeline
@@ -73,6 +85,7 @@ LEFT JOIN time_follower AS own ON (own.schedule_id, own.nominal, own.path) = (?1
 WHERE result.schedule_id = ?1 AND result.nominal BETWEEN ?3 AND ?4 AND (?2 = '' OR own.path IS NOT NULL)
 AND NOT EXISTS (SELECT 1 FROM run WHERE id = COALESCE(own.run_id, result.run_id) AND is_untrusted)
 """
+# Unlike `_RESULTS`, this selects every occurrence with its combined state. `run_id` is NULL if no run is at the path.
 _CURRENT_RUNS: Final = """
 SELECT result.nominal, result.state, IIF(?2 = '', result.run_id, own.run_id) AS run_id FROM time_result AS result
 LEFT JOIN time_follower AS own ON (own.schedule_id, own.nominal, own.path) = (?1, result.nominal, ?2)
@@ -86,8 +99,8 @@ UNION ALL SELECT schedule_id, nominal, '' FROM time_result WHERE run_id = ?1
 # Selects the tasks of a run that have waited for other runs, and whose wait is over.
 #
 # - `awaited` is a JSON object with an entry for each awaited run. The subquery removes the key `tasks` from each entry.
-# - `ended_at` is when the wait ended: when the task started or, if it never started, when it finished. A task that was
-#   carried over or reused did not wait itself, so the times of its original task are used, if that still exists.
+# - `ended_at` is when the wait ended: when `ORIGINAL_TASK` started or, if it never started, when it finished. If that
+#   task was removed, the task's own `finished_at` is used.
 _ENDED: Final = f"""
 SELECT task.name, task.run_id, {WAIT} AS wait, project, repository, {_SCHEDULED} AS scheduled,
   (SELECT json_group_object(key, json_remove(value, '$.tasks')) FROM json_each(awaited)) AS awaited,
@@ -112,6 +125,7 @@ async def next_due_at(snapshot: Snapshot) -> int | None:
 
 
 async def due_waits(snapshot: Snapshot, now: int, count: int) -> list[Row]:
+    """Return up to `count` tasks whose wait must be checked by `now`, the most overdue first."""
     return await snapshot.rows(_DUE, (now, count))
 
 
@@ -162,7 +176,7 @@ async def current_runs(snapshot: Snapshot, schedule_id: str, path: str, first: i
 
 
 async def place_of(snapshot: Snapshot, run_id: str) -> Row | None:
-    """Return the `schedule_id`, `nominal` and `path` of the result that a run provides, or None."""
+    """Return a run's occurrence (`schedule_id`, `nominal`) and its `path`, or None if no occurrence lists the run."""
     return await snapshot.row(_PLACE, (run_id,))
 
 

@@ -1,11 +1,17 @@
 """Ties the tests of a deployment to that deployment, so that they cannot pass against a later one.
 
+A deployment's "tests" are the tasks that need it, directly or indirectly, up to the next deployment. In the chain
+staging -> smoke -> production -> announce, the only test of `staging` is `smoke`.
+
 Each environment has a lock, which one deployment holds at a time. A test that has begun keeps that lock for its
 deployment, even while the test is idle because of its key `wait`. A test that has not begun, because it waits for a
 person or for another task, does not keep the lock. Such a test is superseded when the next deployment takes the lock.
 
-`tests_of` decides which of the tasks after a deployment are its tests. The column `deployment.tests` stores their
-positions between commas, as in ",3,4,". It is NULL if there are none, or once the deployment has been replaced.
+The column `deployment.tests` stores the positions of the tests between commas, as in ",3,4,". It is NULL if there are
+none, or once the deployment has been replaced.
+
+A deployment is "kept" if its run does not repeat it, because a retry has carried over its result or because `paths` has
+skipped it. Its tests may still run, against what an earlier run has deployed.
 
 A task is identified by `key.id`, the pair (run id, position). Its column `leg_of` has the position of its matrix, and
 `call_of` that of the task which called its pipeline. Each is NULL if there is none.
@@ -35,17 +41,21 @@ ALREADY_REPLACED: Final = "superseded: the deployment that this task tests has b
 IS_TEST: Final = """
 task.run_id = deployment.run_id AND instr(deployment.tests, ',' || COALESCE(task.leg_of, task.position) || ',')
 """
+# The next four fragments are parts of `IS_BEING_TESTED`. There, `task` is a test, and `tester` is its run.
+#: `task` has begun its `wait`. The version check makes this false until all masters let such a test keep the lock.
 _IS_IN_WAIT: Final = f"""
 task.state = 'pending' AND task.wait_until IS NOT NULL AND {COMMAND_VERSION} >= {versions.TEST_WAITS_SINCE}
 """
 #: `task` is "due": it waits only for the leader to evaluate its expressions or its reuse key.
 _IS_DUE: Final = "'due' IN (late_state, reuse_state)"
-#: `task` belongs to a called pipeline, and any calling task of its run `tester` is due.
+#: `task` belongs to a called pipeline, and its run has a due call: a task with a `call_kind`. That need not be the call
+#: that added `task`.
 _HAS_DUE_CALL: Final = """
 task.call_of IS NOT NULL AND EXISTS (SELECT 1 FROM task AS call INDEXED BY task_due
   WHERE call.run_id = tester.id AND late_state = 'due' AND call.state = 'pending' AND call.call_kind NOT NULL)
 """
-#: `task` is queued or running, or is pending on something that the leader is about to evaluate.
+#: `task` is "active": either it is queued or running, or it is pending and the leader is about to evaluate it or a
+#: call. `AND` binds more tightly than `OR`, here and below.
 _IS_ACTIVE: Final = f"""
 (task.state IN ('queued', 'running') OR task.state = 'pending' AND ({_IS_DUE} OR {_HAS_DUE_CALL}))
 """
@@ -60,6 +70,7 @@ IS_BEING_TESTED: Final = f"""
   AND ({_IS_IN_WAIT} OR tester.state = 'running' AND {_IS_ACTIVE})
   AND {IS_TEST}))
 """
+#: Selects a `_Task` for each task of a run, without matrix jobs. `deployment.state` is NULL if it does not deploy.
 _TASKS: Final = """
 SELECT name, position, needs, run_when, deployment.state, task.finished_at IS NULL, call_of
 FROM task LEFT JOIN deployment USING (run_id, position) WHERE run_id = ? AND leg_of IS NULL ORDER BY position
@@ -93,7 +104,7 @@ def record(tx: Transaction, key: TaskKey) -> str | None:
 def record_for_kept(tx: Transaction, run_id: str) -> list[TaskKey]:
     """Store the tests of the deployments that a new run relies on without repeating them.
 
-    Return those deployments, unless all their tests have finished.
+    Return each of those deployments that has tests, and that an unfinished task still needs.
     """
     if not is_scoped(tx.db) or not tx.db.execute(_HAS_KEPT, (run_id,)).fetchone():
         return []
@@ -115,10 +126,12 @@ def _load(tx: Transaction, run_id: str) -> tuple[list[_Task], dict[str, list[str
 
 
 def _record(tx: Transaction, key: TaskKey, tasks: Sequence[_Task], needs: Mapping[str, Sequence[str]]) -> str | None:
-    deployments = {one.name for one in tasks if one.deployment_state}
+    """Store the tests of the deploying task `key`, and return the new value of its column `tests`."""
+    deploying_tasks = {one.name for one in tasks if one.deployment_state}
     name_at: dict[int | None, str] = {one.position: one.name for one in tasks}
+    # Maps each task's name to the name of the task that called its pipeline, or to None.
     callers = {one.name: name_at.get(one.call_of) for one in tasks}
-    tests = tests_of(key.name, needs, deployments, callers)
+    tests = tests_of(key.name, needs, deploying_tasks, callers)
     # A "report" is a test that also runs after a failure. It has `when: always` or `when: failure`, or it belongs to a
     # pipeline that is called by a task with such a condition.
     runs_after_failure = {one.name for one in tasks if one.when != When.SUCCESS}
@@ -126,7 +139,7 @@ def _record(tx: Transaction, key: TaskKey, tasks: Sequence[_Task], needs: Mappin
     if reports:
         # A final report or cleanup often needs all deployments of a run. It counts as a test of only the last
         # deployment, so drop the reports that also depend on a later deployment than this one.
-        later_deployments = dependents_of([key.name], needs) & deployments
+        later_deployments = dependents_of([key.name], needs) & deploying_tasks
         tests -= reports & dependents_of(later_deployments, needs)
     positions = "".join(f",{one.position}" for one in tasks if one.name in tests)
     text = f"{positions}," if tests else None  # such as ",3,4,", so that SQL can search for ",3,"

@@ -3,6 +3,10 @@
 Queued tasks are grouped on two levels. A `Band` holds the tasks of one project, user, queue and priority. Bands take
 turns, and within a band the oldest task goes first. Each band is divided into internal queues (`WaitingLine`), whose
 tasks have the same concurrency group and the same requirements on an agent.
+
+A plain "queue" is the one that users configure, with a priority and a limit on runs. An internal queue is a "line".
+
+A "backfill" run makes up for a past occurrence of a schedule. An "ordinary" run is neither a backfill nor untrusted.
 """
 
 from __future__ import annotations
@@ -62,7 +66,7 @@ class Band(Mutable, kw_only=False):
     owner: str
     priority: int
     lines: dict[Shape, dict[ConcurrencyGate, WaitingLine]] = field(default_factory=dict)
-    served_at: int = 0  # when a task of the band was last placed, or when its first task arrived
+    served_at: int = 0  # in ms: when a task of the band was last placed, or when its first task arrived
     is_untrusted: bool = False
     is_backfill: bool = False
     project: ProjectLoad = field(default_factory=ProjectLoad)
@@ -93,11 +97,13 @@ class Band(Mutable, kw_only=False):
 class RunLimits(Mutable, kw_only=False):
     """Tracks the active runs per concurrency group, queue and project, to enforce their limits.
 
-    `groups`, `queues` and `projects` hold sets of run ids. A "parked" run has started but only waits, for example for
-    an approval. It still counts in its concurrency group, but not in its queue or project.
+    A run that has started is in one of two tables. Both map a run's id to its queue, group and project:
 
-    `begun` has the active runs, and `parked` the parked ones. Both map a run's id to its queue, group and project. To
-    park a run, the caller adds it to `parked` and then calls `release`.
+    - `begun` has the "active" runs, which count towards all three limits.
+    - `parked` has the runs that only wait, for example for an approval. They count only in their concurrency group.
+
+    `groups`, `queues` and `projects` have the ids of the runs that count in each. `hold` makes a run active, and
+    `release` undoes that. To park a run, the caller adds it to `parked` and then calls `release`.
     """
 
     groups: dict[str, set[str]] = field(default_factory=dict)
@@ -105,13 +111,14 @@ class RunLimits(Mutable, kw_only=False):
     begun: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)
     projects: dict[str, set[str]] = field(default_factory=dict)
     parked: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)
-    are_queues_by_project: bool = True
-    # The caller adds to `apart` and maintains `awaited`.
-    # The active untrusted and backfill runs. The limits of queues and projects ignore them when an ordinary run starts.
+    are_queues_by_project: bool = True  # a queue's limit applies to each project separately
+    # The active untrusted and backfill runs, which are counted apart: the limits of queues and projects ignore them
+    # when an ordinary run starts. The caller adds a run here, and `release` removes it.
     apart: set[str] = field(default_factory=set)
-    # Per concurrency group, the queued tasks of ordinary runs. Backfill runs of the group wait until there are none.
+    # The concurrency groups that ordinary runs are waiting for, each with the lines of those runs. No backfill run
+    # starts in such a group. The caller maintains this table.
     awaited: dict[str, set[WaitingLine]] = field(default_factory=dict)
-    slots: TaskSlots = field(default_factory=TaskSlots)
+    slots: TaskSlots = field(default_factory=TaskSlots)  # the running tasks in each `ConcurrencyGate.task_group`
 
     def hold(self, run_id: str, queue: str, group: str | None, project: str = DEFAULT_PROJECT) -> None:
         """Count a run as active in its queue, its project and its concurrency group."""

@@ -1,7 +1,9 @@
 """Compacts the Raft log, and serves the older entries that receivers of a snapshot still need.
 
-A receiver is a master that is downloading a snapshot. Afterwards, it needs the entries that were written since that
-snapshot. Entries that are removed from the log in the meantime are therefore saved in temporary files, the `KeptLog`.
+Here, a "receiver" is a master that is downloading a snapshot. Afterwards, it needs the entries that were written since
+that snapshot. Entries that are removed from the log in the meantime are therefore saved in temporary files, the
+`KeptLog`. For example, if the snapshot is of index 100 and the log is trimmed through 150, it saves the trimmed entries
+so that the receiver can still fetch 101 to 150.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ _KEPT_BYTES_MIN = 256 * limits.MIB
 
 
 class RaftLogRetention:
-    """Removes applied entries from the Raft log, and moves them to `kept_log` while a receiver needs them."""
+    """Removes applied entries from the Raft log, and moves them to `kept_log` while a receiver needs them.
+
+    `entries_kept` is how many applied entries normally stay in the Raft log itself. It does not limit `kept_log`.
+    """
 
     def __init__(
         self,
@@ -47,17 +52,19 @@ class RaftLogRetention:
     def compact(self, applied: Sequence[raft.Entry]) -> None:
         """Delete old Raft log entries whose effects are safely on disk in the state database.
 
-        The newest entries are retained, because a lagging follower may still need them.
+        The newest entries are retained, because a lagging follower may still need them. `applied` has the entries that
+        were just applied. Their size helps to decide whether the log has grown enough to be trimmed.
 
-        Entries up to the index `forgotten` may hold plaintext secrets. They are deleted even if they are new, and must
-        not survive in `kept_log` either.
+        The state can ask the log to "forget" all entries up to an index, because they may hold plaintext secrets. Those
+        entries are deleted even if they are new, and must not survive in `kept_log` either.
         """
-        durable = self._applier.state.durable_index
+        durable = self._applier.state.durable_index  # no entry after this one may be deleted yet
         forgotten = min(self._applier.state.log_forgotten_to, durable)
         self._durable_log.forgotten_to = forgotten  # makes the log on disk erase these entries securely
         live = self._driver.node.log  # the log in memory, whose entries start after `live.base.index`
         kept = self.kept_log
-        # The index of the last entry to delete, or None if the log is not to be trimmed now.
+        # The index of the last entry to delete, or None if the log is not to be trimmed now. With `is_awaited`, the log
+        # may stay longer than usual, because a receiver will need it.
         through = self._trimming.cut(
             live, applied, durable=durable, forgotten=forgotten, is_awaited=bool(kept.receivers)
         )
@@ -65,9 +72,10 @@ class RaftLogRetention:
             kept.clear()
         if through is None:
             return
-        is_free_of_secrets = forgotten <= live.base.index
-        if is_free_of_secrets:
-            # Once the saved entries are larger than the database, a new snapshot is cheaper for the receivers.
+        are_secrets_already_trimmed = forgotten <= live.base.index
+        if are_secrets_already_trimmed:
+            # `keep` saves the entries only if there are receivers. It starts afresh once the saved entries exceed
+            # `bytes_max`, because a new snapshot is then cheaper for the receivers.
             kept.keep(live, through, bytes_max=max(size_of(self._applier.state.path), _KEPT_BYTES_MIN))
         self._driver.step(raft.Compact(index=through))
 
@@ -78,7 +86,7 @@ class RaftLogRetention:
         if progress is None or progress.feed is not FeedMode.SNAPSHOT:
             return False
         silent_s = (node.now - progress.heard_tick) * self._tick_s
-        return silent_s < snapshots.UNUSED_S
+        return silent_s < snapshots.UNUSED_S  # a snapshot that nobody requests is deleted after this time
 
     async def load_entries(self, after: int) -> Sequence[raft.Entry]:
         """Return a batch of the applied entries after an index. Raise PistageError `not_found` if they are gone."""

@@ -11,6 +11,9 @@ is added after the push has run. The pull request then gets a failed run that as
 
 A "refused" plan is one whose run fails at once, with the message `plan.refusal`. A "version" of a pull request is the
 pull request as it was at one time. `a.with_edits_of(b)` is `a` with the title, draft state and labels of `b`.
+
+A pipeline file can have two runs for one commit: the run of the push, and the pull request's "own" run. A `HeadMove` is
+an update of a ref. It lists the `runs` that the update starts, and in `skips` the files that need no run.
 """
 
 from __future__ import annotations
@@ -66,16 +69,18 @@ class EditPlanner(Frozen, kw_only=False):
         runs = {run.plan.git.file: run for run in move.runs if run.plan.git is not None}
         for file in commit.pipelines:
             git = replace(commit.git, file=file)
-            push = await self._outdated_push(replace(commit, git=git), move.edited_from, open_refs)
-            if not push:
+            push_run = await self._outdated_push(replace(commit, git=git), move.edited_from, open_refs)
+            if not push_run:
                 continue
             async with self.replica.reader.snapshot() as snapshot:
                 last = await repository_queries.last_run(snapshot, self.repository, git)
-            # A further edit need not repeat the failed run, unless a new run of the file would replace it.
+            # If an earlier event has left a failed run, an edit adds no second one. But if this edit starts a run of
+            # the file anyway, that run becomes the file's result, and so it must fail too.
             is_already_refused = move.edited_from and last and last.is_refused
-            if file in runs or not is_already_refused:
-                plan = replace(push.plan, git=await self._with_former_trust(git))
-                runs[file] = replace(push, plan=plan.refused(_OUTDATED))
+            if is_already_refused and file not in runs:
+                continue
+            plan = replace(push_run.plan, git=await self._with_former_trust(git))
+            runs[file] = replace(push_run, plan=plan.refused(_OUTDATED))
         skips = move.skips
         if skips:
             skips = tuple(one for one in skips if one.file not in runs)
@@ -104,21 +109,25 @@ class EditPlanner(Frozen, kw_only=False):
         if last_push:  # plan it for the user who pushed, not for the one who caused this event
             push = replace(push, sender=last_push.sender)
 
-        # Plan the push as it would run now: with the latest version of the pull request, plus the edits.
-        latest_version = versions[0]
-        edited = latest_version.with_edits_of(current) if latest_version else current
+        # Plan the push as it would run now. Start from the last version that has run, and change only its title, draft
+        # state and labels, so that nothing but the edits can make the plans differ.
+        last_version_run = versions[0]
+        edited = last_version_run.with_edits_of(current) if last_version_run else current
         new_push = await self._plan(replace(own, git=replace(push, pull_request=edited)))
         if not new_push:
             return None
 
-        altered = await self._without_done_tasks(new_push.plan, replace(own, git=push), versions)
-
-        # The push is outdated if it would now be refused, or if the pull request's own run lacks the altered steps.
+        missing_work = await self._without_done_tasks(new_push.plan, replace(own, git=push), versions)
         own_run = await self._plan(own, new_push.plan.scheduled)
+
+        # Case 1: the push would now be refused, and neither its last run nor the own run shows a refusal.
         was_refused = last_push and last_push.is_refused
         is_own_run_refused = own_run and own_run.plan.refusal
         is_newly_refused = new_push.plan.refusal and not was_refused and not is_own_run_refused
-        return new_push if is_newly_refused or _has_other_steps(altered, own_run) else None
+        if is_newly_refused:
+            return new_push
+        # Case 2: the edit gives the push new or changed tasks, and the own run does not cover their steps.
+        return new_push if _has_other_steps(missing_work, own_run) else None
 
     async def _without_done_tasks(self, plan: Plan, pushed: Commit, versions: tuple[PullRequest | None, ...]) -> Plan:
         """Return `plan` without the tasks that the push of `pushed` has with any of these pull request `versions`."""
@@ -205,10 +214,11 @@ def _versions_already_run(
 
     ran_before_opening = last_push is not None and last_push.pull_request is None
     if ran_before_opening:
-        # Merely opening a pull request never makes the push outdated, but a new title can. Once the pull request has
-        # got its failed run, only the push without a pull request counts as done.
+        # After a refusal, the former title must not count as done. Otherwise a second edit could clear the failure,
+        # although the missing work has never run.
         if last_own is not None and last_own.is_refused:
             return (None,)
+        # Merely opening a pull request never makes the push outdated, so its former title counts as done.
         if former is not None and former.title != current.title:
             return (on_current_base(former), None)
         return ()

@@ -1,7 +1,15 @@
 """Denies secrets, identity tokens and environments to runs of a suspended branch or repository.
 
 A branch is suspended when its name can no longer be trusted: it was deleted, lost its protection, or moved to a commit
-that no known push explains. An admin lifts a suspension by "renewing" it. The row of a suspension has these columns:
+for which Pistage has recorded no push. Such a move is "explained" if the Git provider reports its push later. For
+example, if `deploy` is deleted, anyone who can push could create a new `deploy` and get the secrets that are bound to
+that name.
+
+`blocking_suspensions` returns only the suspensions that affect a run. A commit that is known to belong to the original
+branch normally keeps its rights. But it gets no secrets after a deletion, and nothing while the protection is lost.
+
+An admin lifts a suspension by "renewing" it. That helps only newer commits, so a renewed suspension can still block an
+older one. The row of a suspension has these columns:
 
 - `branch`: the branch's name, or "" if the whole repository is suspended.
 - `at` and `renewed_at`: when the suspension began, and when it was renewed (NULL until then).
@@ -40,8 +48,10 @@ async def refuse_if_suspended(
 
     `what` describes the secret, identity or environment for the error message. `branches` are the branch patterns of
     the access rule that grants it, such as `main` or `release/*`. If `what` is a secret, pass its name as `secret`,
-    because some suspensions block only secrets. `remedy` is a shell command that the hint suggests instead of
-    `pistage repo renew`.
+    because secrets are blocked in more cases. `remedy` is a shell command that the hint suggests instead of
+    `pistage repo renew`, unless the problem is the branch's protection.
+
+    `run` has the columns `run_id`, `project`, `repository` (its name), `ref`, and the repository's `standing`.
     """
     for one in await suspension_queries.blocking_suspensions(snapshot, run["run_id"], secret):
         # A rule that is restricted to branches relies on their protection, even if it matches them by a wildcard.
@@ -75,14 +85,15 @@ def _is_granted_only_by_name(branch: str, ref: str, patterns: Sequence[str]) -> 
     matching branch, so reusing an old name gains nothing.
     """
     other_patterns = [pattern for pattern in patterns if pattern != branch]
-    return branch in patterns and not is_among(ref, other_patterns, tags=())
+    return branch in patterns and not is_among(ref, branches=other_patterns, tags=())
 
 
 def _is_awaited(run: Row, suspension: Row) -> bool:
     """Return whether tasks still wait for the Git provider to explain a move, or to confirm a protection."""
     if not suspension["is_move"] or suspension["renewed_at"] is not None:
         return False
-    # `MOVE_WAIT_MS` does not apply while the repository's identity or the branch's protection is unconfirmed.
+    # There is no deadline while the Git provider has yet to confirm either that the URL still leads to the same
+    # repository (its `standing`), or that the branch is protected.
     if run["standing"] == RepositoryStanding.UNCONFIRMED or suspension["lacks_protection"]:
         return True
     deadline_ms: int = suspension["at"] + MOVE_WAIT_MS
@@ -90,7 +101,11 @@ def _is_awaited(run: Row, suspension: Row) -> bool:
 
 
 def _refusal(run: Row, suspension: Row, what: str, command: str = "", secret: str = "") -> PistageError:
-    """Build the error for a suspension. It suggests the shell `command`, which defaults to `pistage repo renew`."""
+    """Build the error for a suspension.
+
+    Its hint suggests the shell `command`, which defaults to `pistage repo renew`. Its `remedy` gives the advice as a
+    code with fields, one of which is the name of the `secret`.
+    """
     why = displayed(suspension["reason"])
     if suspension["renewed_at"] is not None:
         reason = f"{what} was suspended, since {why}, and this commit is older than its renewal"

@@ -90,7 +90,7 @@ class MainProcess:
         # An earlier agent process has exited by now, so it blocks nothing. `_read_attached` updates this time.
         self._safe_ns = time.time_ns()
         self._was_behind = False  # whether slow reading may have been blocking the engine at `_safe_ns`
-        self._absences_at_start = absences
+        self._absences_at_start = absences  # never changes; a higher count at the exit means that there was an outage
         self._absences_handled = absences  # how many outages have been ignored, dismissed or passed to the log
 
     @classmethod
@@ -125,7 +125,7 @@ class MainProcess:
         was_attached = self._stream is not None
         is_stream_complete = await self._read_attached(sink)
         if was_attached and not is_stream_complete:
-            await asyncio.sleep(_NOTICE_S)
+            await asyncio.sleep(_NOTICE_S)  # if an outage broke the stream, let the engine client record it first
         # If the stream was complete and the process has ended, only the engine's report of the exit is missing. Wait
         # long for that report, instead of reading the log needlessly.
         is_exit_expected = is_stream_complete and self._has_process_ended
@@ -153,8 +153,8 @@ class MainProcess:
     async def _follow_log(self, sink: Sink, wait_s: float) -> int | None:
         """Copy the engine's log to `sink`. Return the exit code, or None if the container still runs `wait_s` later.
 
-        The log contains all output from the start, and the sink skips what it already has. `tell` streams the log, but
-        may return before the exit. After the exit, `complete` copies the rest.
+        The log contains all output from the start, and the sink skips what it already has. `ContainerLog.tell` streams
+        the log, but may return before the exit. After the exit, `ContainerLog.complete` copies the rest.
         """
         self._note_absences()
         if not sink.is_discarding:
@@ -174,6 +174,7 @@ class MainProcess:
         if stream is None:
             return False
         self._received = {STDOUT: ReceivedOutput(), STDERR: ReceivedOutput()}
+        # `urgent` pauses the reading of other containers while the last output of an exited one is being read.
         attached = AttachedOutput(stream, self._engine.urgent)
         # Two jobs run beside the copying: `watch` buffers the remaining output as soon as the process exits, and `look`
         # monitors the reading speed. Either disconnects if the agent is too slow, and then sets `has_hung_up`.
@@ -225,14 +226,16 @@ class MainProcess:
         lagged. The first was recorded while reading. The other two show only as late timestamps in the engine's log.
         """
         finished_s = await self._finished_s()
-        was_read_late = await self._safe_s() - finished_s > OUTPUT_GRACE_S
-        may_have_closed_pipes = was_read_late and could_block
+        reading_lag_s = await self._safe_s() - finished_s  # how long after the exit the agent stopped being an obstacle
+        was_read_late = reading_lag_s > OUTPUT_GRACE_S
+        may_have_closed_pipes = was_read_late and could_block  # the engine may have given up waiting for the agent
         if may_have_closed_pipes and self._was_behind:
             return True  # this agent process blocked the pipes
         if not _is_known_time(finished_s):
             return False  # the remaining checks need the time of the exit
-        if not was_read_late and not is_from_log:
-            return False  # the attached stream delivered everything in time
+        was_streamed_in_time = not (was_read_late or is_from_log)
+        if was_streamed_in_time:
+            return False
         if may_have_closed_pipes and self._is_inherited:
             return await self._log.may_have_been_blocked(finished_s)  # by an earlier process, or by the log driver
         return await self._log.may_be_truncated(finished_s, could_block=could_block)
@@ -336,7 +339,8 @@ class MainProcess:
         has_init = bool(inspected["HostConfig"].get("Init"))
         if not has_init and is_init(main_program(inspected)):
             return False
-        # Copy the step supervisor into the container, and run its command `tell` (supervisor/container.c) as root.
+        # Copy the step supervisor into the container, and run it as root. Its command `tell` (supervisor/container.c)
+        # signals all processes of a command. The last word says whether an init process runs above that command.
         words = [supervisor.PATH, "tell", name, "init" if has_init else ""]
         try:
             await self._engine.unpack(self.container, supervisor.archive(self._engine.architecture))

@@ -15,6 +15,11 @@ Terms in this module:
 - A "todo" is a key that marks what `pistage import` could not convert. It makes its task fail.
 - `use.call` describes the `call` that added the file's tasks to the run. Its `depth` counts the nested calls.
 - `use.chain` has the names in the `call` and `dep` keys that lead to the file, outermost first.
+- `use.caller` is the location of the outermost `dep` step that leads to the file, or None. Errors are reported there.
+- `use.entry` is the container of the step before that file's `dep`, in which its first step can continue.
+- `use.conditions` has the late verdicts of the calling steps and actions. They apply to every step of the file.
+- `use.is_file` means that the file comes from a repository, and is not an action.
+- In `images`, `replacement` overrides the first step's own image, and `fallback` applies only if it has none.
 - `use.asking(settings)` labels the secrets in `settings` with the action that asks for them.
 - Settings apply in this order of precedence, where `a.over(b)` lets `a` win: `use.beside` (on the calling `dep` step),
   the step's, the group's, `use.own` (the file's), and `use.far` (the caller's task and file).
@@ -177,7 +182,7 @@ class Expander(Mutable, kw_only=False):
         report = use.definition.report
         task.todos += group.todos
         is_called_directly = len(use.chain) == use.call.depth + 1  # by a `dep` in a task of the run
-        if task.takes_matrix and is_called_directly:
+        if task.takes_matrix and is_called_directly:  # the task's only step is this action, which has a matrix
             use, group = self._move_matrix_to_task(use, group, task)
         verdict = decide_when(group.when, use.scope, self.renderer, report, may_be_list=use.is_root)
         use = use.skipped(verdict.skip_reason)
@@ -187,8 +192,9 @@ class Expander(Mutable, kw_only=False):
             own = _with_workspace(own, use, group, task)
             task.settings = own
         self.storage_users.add(use, own, task)
-        check_meaning(use, group, own, task)
+        check_meaning(use, group, own, task)  # warns if inlining changes an action's retries, timeouts or other keys
         if not use.is_root and use.caller is not None:
+            # Report the features that stop working in an inlined action, such as a matrix.
             check_nested_group(group, own, use.far, use.caller, action=use.definition.name, task=task)
             use = replace(use, conditions=_with_condition(use.conditions, verdict))
         if use.skip_reason is None:
@@ -232,7 +238,10 @@ class Expander(Mutable, kw_only=False):
         return ExpandedTask(tuple(children), exit_, settings, verdict, first_images.fallback)
 
     def _add_environments(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> None:
-        """Record the environments that `group` deploys to or retires. Those of an action also apply to its caller."""
+        """Record the environments that `group` deploys to or removes (`retires`).
+
+        Those of an action also apply to its caller. In a skipped group, the name is only checked to be a string.
+        """
         report = use.definition.report
         for key, name in (("deploys", group.deploys), ("retires", group.retires)):
             if name is not None and use.skip_reason is None:
@@ -312,7 +321,7 @@ class Expander(Mutable, kw_only=False):
             task.add_services(settings.services, report, step.node)
             task.add_constraints(own.constraints, _with_condition(use.conditions, verdict))
         reactions = use.reactions.over(self._reactions(step, scope, use))
-        # `exported` has all parameters of the step. `inherited` has those of the file, without the step's `with`.
+        # `exported` has the parameters that the step's command receives. `inherited` has only those of the file.
         # If the task has `reuse.parameters`, `task.exported` drops the file's parameters that are not named there.
         exported = task.exported(scope, use.scope) if use.is_root else scope
         inherited = task.exported(use.scope, use.scope) if use.is_root else use.scope
@@ -331,8 +340,10 @@ class Expander(Mutable, kw_only=False):
             when=verdict.when or When.SUCCESS,
             skip_reason=use.skip_reason or verdict.skip_reason,
             is_async=step.is_async or (use.is_root and use.definition.is_async),
-            retries=(settings.tries or 0) if reactions.retries is None else reactions.retries,  # `on` overrides `retry`
-            # `may_share` is false while the cluster has old masters. Those know only the default failure classes.
+            # How often the step is retried. `tries` is the limit in the key `retry`, which the key `on` overrides.
+            retries=(settings.tries or 0) if reactions.retries is None else reactions.retries,
+            # Which classes of failure are retried. The default applies with `on`, and while the cluster has old
+            # masters that know no others (`may_share` is then false).
             retried=settings.retried if reactions.retries is None and self.budget.may_share else RETRIED_DEFAULT,
             reentry=reactions.reentry or (),
             failed=reactions.failed or (),
@@ -388,7 +399,8 @@ class Expander(Mutable, kw_only=False):
     ) -> tuple[Build | None, Publication | None, SharedSettings]:
         """Read the step's `build` or `publish`, if any, and return it with the settings that apply to the step.
 
-        The container of a build can reach the private engine, so it must run nothing that a pipeline chooses.
+        The container of a build can reach the container engine that builds the image, so it must run nothing that a
+        pipeline chooses. Such a step therefore gets no failure scripts, user, tools, mounts or networks.
         """
         if step.build is None and step.publish is None:
             return None, None, settings
@@ -529,6 +541,7 @@ class Expander(Mutable, kw_only=False):
         steps = range(first_step, task.next_number)
         if has_own_images(definition, self.actions_with_images):
             self.actions_with_images.add(use.chain[-1])
+            # The action never uses the caller's fallback image, so `given_by_caller` must not count that image.
             use = replace(use, images=replace(use.images, fallback=None))
         # `given` describes what the caller has passed in that could expose the action's secrets, or is "" for nothing.
         # `injected` lists the caller's values that became code. The entries added since the start are this action's.
@@ -570,6 +583,7 @@ class Expander(Mutable, kw_only=False):
         action_verdict = decide_when(definition.when, inner_scope, self.renderer, definition.report)
         skip_reason = use.skip_reason or verdict.skip_reason or action_verdict.skip_reason
         conditions = _with_condition(_with_condition(use.conditions, verdict), action_verdict)
+        # With `effects`, an action declares that it changes something outside the task, which rules out `reuse`.
         effects = definition.node.get("effects") if surroundings.task.has_reuse and not skip_reason else None
         if evaluate_effects(effects, inner_scope, self.renderer, definition.report):
             surroundings.task.actions_with_effects.append(definition.name)
@@ -598,7 +612,8 @@ class Expander(Mutable, kw_only=False):
     def arguments(self, use: CallSite, step: StepSource, scope: Scope, origin: str) -> dict[str, ScopedParameter]:
         """Render the `with` beside `dep` or `call`.
 
-        The values are binding: no `with` in the callee overrides them. For a `call`, `CallPlanner` lifts that again.
+        The values are marked as binding, which means that no `with` in the callee overrides them. For a `call`,
+        `CallPlanner` removes that mark afterwards.
         """
         binding = self.renderer.entries(step.with_, scope, use.definition.report, origin, is_binding=True)
         # The step is in the submitted file (`chain` is empty), or in a repository's file that `call` added to the run.
@@ -737,14 +752,15 @@ def _workspace_of(
         report.error(group.node, "own-workspace", message, "remove 'workspace: own', or write 'checkout: false'")
     # A plugin works on the files produced by earlier steps.
     has_files = task.checkout is not None or any(step.node.get("settings") is not None for step in group.steps)
-    kept = {"artifacts": group.artifacts, "files": group.files, "reports": group.reports}
-    return workspace_with_files(asked or (Workspace.SHARED if has_files else None), kept, report)
+    keys_with_files = {"artifacts": group.artifacts, "files": group.files, "reports": group.reports}
+    return workspace_with_files(asked or (Workspace.SHARED if has_files else None), keys_with_files, report)
 
 
 def _env_of(step: StepSource, own: SharedSettings, settings: SharedSettings) -> Mapping[str, str]:
     """Return a step's variables. With `tools`, they also record which ones are set on the step itself."""
     if not settings.fields_of(Step).get("tools"):
         return settings.env
+    # A task can have a command instead of `steps`. The `env` next to that command (`env_beside`) counts as the step's.
     beside = step.env_beside.entries if isinstance(step.env_beside, MapNode) else {}
     names = {*own.env, *own.secrets, *beside}
     return with_own_variables(settings.env, names & {*settings.env, *settings.secrets})

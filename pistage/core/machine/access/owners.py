@@ -1,5 +1,15 @@
 """Finds the objects, such as schedules and webhooks, that work only while their creator has a certain role.
 
+For example, a schedule starts runs on behalf of the editor who added it, and stops if that user loses the role. An
+object can depend on several users, its "owners":
+
+- Its creator, who is `owner` in the database and `maker` in parameters.
+- The users in its `known_by` list, who have seen a credential behind the object. That is the object's own secret, or
+  the API token that set it up. Whoever creates a token has seen it.
+
+A role that comes from a group at a Git provider expires if the user does not log in for a long time. A repository of
+the group's organization is then "kept": it goes on running, because the organization decides who can push to it.
+
 The module also lists the database columns that contain user names, so that a name can be replaced in all of them.
 """
 
@@ -86,8 +96,8 @@ _TAKEOVERS: Final = {
 #: table's name with `format`, as in `HAS_SEEN.format("token")`.
 HAS_SEEN: Final = "(?1 = {0}.owner OR ?1 IN (SELECT value FROM json_each({0}.known_by)))"
 #: Selects the objects that depend on a user's roles. ?1 is the user's name, and ?2 is the current time. The columns are
-#: the fields of `Dependent`: kind, project, name, id, needs and is_transferable. `ORDER BY 2, 1, 3, 4` sorts by
-#: project, kind, name and id. Some kinds have special rules:
+#: the fields of `Dependent`: kind, project, name, id, needs and is_transferable (1 or 0). There is one SELECT for each
+#: kind. `ORDER BY 2, 1, 3, 4` sorts by project, kind, name and id. Some kinds have special rules:
 #:
 #: - schedule: those of a repository are left out, because they count as part of the repository.
 #: - receiver: a notification channel is not transferable. Its URL may belong to the departing user, and only a human
@@ -134,7 +144,8 @@ _RULE_TYPES: Final = {"secret": SecretRule, "environment": EnvironmentRule}
 class Dependent(Frozen, kw_only=False):
     """An object that stops working when its creator loses the role named by `needs`.
 
-    `project` is "" for cluster-wide objects.
+    `project` is "" for cluster-wide objects. `is_transferable` means that the object can be handed to another user when
+    its creator leaves, instead of stopping.
     """
 
     kind: DependentKind
@@ -171,7 +182,7 @@ def stopped_dependents(
 
     `found` lists the candidate objects, as rows of the `DEPENDENTS` query. `before` is the user's current account.
     `after` is the account with the reduced roles, or None if the user is removed. `kept_before` and `kept_after` hold
-    the ids of the objects that work even without the role, before and after the change; see `organizations.kept_ids`.
+    the ids of the repositories and runs that go on although the user's role has expired, before and after the change.
     """
     candidates = [Dependent.of(row) for row in found]
     if after is None:
@@ -204,18 +215,17 @@ def stop_cause(maker: str, *, is_removed: bool) -> str:
 
 def stop_reason(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:
     """Return the reason why a trigger or notification channel may not act on its creator's behalf, or "" if it may."""
-    leaver = first_to_stop(tx, project, maker, kind, name)
-    if not leaver:
+    owner_without_role = first_to_stop(tx, project, maker, kind, name)
+    if not owner_without_role:
         return ""
-    return stop_message(kind, name, leaver, is_removed=rows.account_of(tx.db, leaver) is None)
+    is_removed = rows.account_of(tx.db, owner_without_role) is None
+    return stop_message(kind, name, owner_without_role, is_removed=is_removed)
 
 
 def first_to_stop(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:
     """Return the first owner of a trigger or notification channel whose missing role stops it, or "" if it may act.
 
-    The owners are its creator, `maker`, and the users in `known_by_of`. A repository keeps working without an owner's
-    role if `organizations.is_kept` exempts it: the repository belongs to an organization, and the owner's role from a
-    group of that organization has merely expired.
+    The owners are its creator, `maker`, and the users in its `known_by` list. A kept repository needs no role.
     """
     for owner in (maker, *known_by_of(tx, project, kind, name)):
         if has_role(tx, owner, project, Role.EDITOR):
@@ -257,6 +267,7 @@ def disown(tx: Transaction, name: str) -> None:
     if not tx.db.execute("SELECT 1 FROM former_user WHERE name = ?", (name,)).fetchone():
         return
     former = f"{name} (former)"
+    # Register the new name as a removed user's. `has_role` grants every role to a name that never was a user's.
     tx.db.execute("INSERT OR IGNORE INTO former_user (name) VALUES (?)", (former,))
     rows.remove_tokens(tx, HAS_SEEN.format("token"), (name,))  # older masters did not revoke these tokens
     move(tx, name, former)

@@ -4,8 +4,13 @@ A decision ("verdict" in identifiers) stops a deployment, makes it wait, or lets
 acquires its environment's lock, so that only one deployment runs there at a time.
 
 `own` is the deployment that a verdict is about, and `last` is the one that acquired the environment's lock most
-recently. A deployment is "stale" while it awaits a verdict. Its `age` is its position in the order of creation, so a
-higher `age` means newer. Its `place` is the key of its environment.
+recently. A deployment is "stale" if it needs a new verdict. One that is `QUEUED` accepts a verdict even if it is not
+stale. A deployment's `age` is its position in the order of creation, so a higher `age` means newer. Its `place` is the
+key of its environment. It is "protected" if it started from the default branch, or if the environment's rule allowed
+it. A "release" identifies what is deployed, so deploying the same contents twice gives one release.
+
+A "pause" holds back an environment's deployments. Its cause is a freeze by an admin, a rollback, a lost attempt, or the
+restore of the cluster from a backup.
 
 A deployment is `DUE` until its first verdict. It may then wait for a person to confirm that it undoes nothing
 (`CONFIRMING`), for its task's approval (`ASKING`), and for a pause or the lock (`QUEUED`). With the lock, it is
@@ -17,8 +22,9 @@ has begun keeps the lock for its deployment. A test that has not begun is cancel
 Two SQL conditions select by the key of an environment: `HERE` selects its deployments, and `NAMED` its own row.
 In a query that uses either, ?1 is the project, ?2 the environment's name, and ?3 its scope.
 
-`is_scoped`, `has_pauses` and the checks of `command_version` are true once all masters support a rule. Until then the
-older rule must apply, because all masters must compute the same state.
+All masters must compute the same state, so a new behavior applies only once all of them support it. `command_version`
+checks that, and so do two functions that say nothing about any one environment: `is_scoped` (the masters support
+scopes, approvers and releases) and `has_pauses` (they support pauses).
 """
 
 from __future__ import annotations
@@ -44,6 +50,7 @@ from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.repositories.environments import DeploymentState, PauseKind
 from pistage.core.values.nodes import shortened
 
+#: Counts the running runs. Each use appends conditions on `other`.
 _RUNNING: Final = "SELECT COUNT(*) FROM run AS other WHERE other.state = 'running'"
 #: SQL expression: whether the queued `run` cannot start, because the running run `own` takes a slot that it needs. The
 #: three alternatives, which `OR` separates, are:
@@ -52,7 +59,7 @@ _RUNNING: Final = "SELECT COUNT(*) FROM run AS other WHERE other.state = 'runnin
 #: - Both runs are in the same queue, and the project has reached that queue's `run_limit`.
 #: - The project has reached its quota of running runs, `project.runs`.
 #:
-#: The first is NULL for a run without a group, which COALESCE turns into false.
+#: The first is NULL for a run without a group, which COALESCE turns into false. Here, `own` is an alias of `run`.
 WAITS_FOR_SLOT: Final = f"""
 (run.state = 'queued' AND own.state = 'running' AND COALESCE(
   run.concurrency = own.concurrency AND run.concurrency_limit <= ({_RUNNING} AND other.concurrency = run.concurrency)
@@ -69,23 +76,28 @@ SELECT run_id, position, task, deployment.project, environment, scope, deploymen
 FROM deployment LEFT JOIN run ON run.id = run_id
 """
 _STALE_OR_QUEUED: Final = f"{_SELECT} WHERE run_id = ? AND position = ? AND (is_stale OR deployment.state = 'queued')"
+#: The deployment that took the lock last. `begun` numbers an environment's deployments in the order of taking it.
 _LAST: Final = f"{_SELECT} WHERE {HERE} AND begun IS NOT NULL ORDER BY begun DESC LIMIT 1"
+#: The deployments whose tests still keep the lock.
 _TESTED: Final = f"{_SELECT} WHERE {HERE} AND {deployment_tests.IS_BEING_TESTED} ORDER BY deployment.id"
 #: The unary + keeps SQLite from using an index on `environment`, so that it looks the deployment up by its run.
 _OF_RUN: Final = f"{_SELECT} WHERE run_id = ? AND +environment = ?"
 _SET: Final = "UPDATE deployment SET state = ?, is_stale = ?, problem = ? WHERE run_id = ? AND position = ?"
+#: `contents` is a digest of what the task receives. `watched_contents` covers only the files in the task's `paths`.
 _SET_CONTENTS: Final = "UPDATE deployment SET contents = ?, watched_contents = ? WHERE run_id = ? AND position = ?"
-#: Gives a starting deployment the environment's next sequence number, `begun`. Returns three values: that number, the
-#: deployment's repository if the deployment is protected, and whether `allowed` contains "restore". `allowed` lists the
-#: kinds of pauses that the deployment may pass, and environments are paused after the cluster is restored.
+#: Numbers a starting deployment: its `begun` follows the environment's highest, `LAST_STARTED`. It returns:
+#:
+#: 1. That number.
+#: 2. The deployment's repository if the deployment is protected, or else NULL.
+#: 3. Whether it may pass the pause after a restore. `allowed` lists the kinds of pauses that it may pass.
 _BEGIN: Final = f"""
 UPDATE deployment SET begun = COALESCE({LAST_STARTED}, 0) + 1, begun_at = ?, is_protected = ?
 WHERE run_id = ? AND position = ? RETURNING begun, IIF(is_protected, repository_id, NULL), instr(allowed, 'restore')
 """
 #: Sets the `release` of the deployment whose run id is ?4 and whose task position is ?5. Deployments of the same
 #: `contents` (a digest of what their tasks receive) share a release. The subquery finds the latest such deployment
-#: that is still retained, because it is recent or marked `is_kept`. If there is none, a rollback keeps its release, and
-#: any other deployment becomes a new release with its own id. Nothing changes if the contents are unknown.
+#: that is recent or is retained for rollbacks (`is_kept`). If there is none, a rollback keeps its release, and any
+#: other deployment becomes a new release with its own id. Nothing changes if the contents are unknown.
 _IDENTIFY_RELEASE: Final = f"""
 UPDATE deployment AS own SET release = COALESCE((
   SELECT release FROM deployment WHERE {HERE} AND contents = own.contents AND begun < own.begun
@@ -94,6 +106,7 @@ UPDATE deployment AS own SET release = COALESCE((
 WHERE run_id = ?4 AND position = ?5 AND contents != ''
 """
 #: Records that the lock was acquired at the log index ?4. ?5 is the repository of a protected deployment, or NULL.
+#: The environment remembers the latest such repository in `home_id`.
 #: ?6 is true if this deployment was allowed to pass the pause after a restore. Despite its name, `is_known` has three
 #: values, which change as follows:
 #:
@@ -201,7 +214,7 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
 def _apply_unrefused(tx: Transaction, own: _Deployment, last: _Deployment | None, verdict: c.DeploymentVerdict) -> None:
     """Cancel, delay or start a deployment that is allowed in its environment."""
     if verdict.superseded:
-        if last is not None and _may_yet_withdraw(tx, last, own):
+        if last is not None and _is_too_early_to_supersede(tx, last, own):
             _record_decided(tx, own, _await_first_step(tx, last, own))
         else:
             _supersede(tx, own, verdict)
@@ -247,7 +260,7 @@ def _give_way_to_rollback(tx: Transaction, rollback: _Deployment, own: _Deployme
     _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
 
 
-def _may_yet_withdraw(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:
+def _is_too_early_to_supersede(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:
     """Return whether `last` must not supersede `own` yet, because it holds the lock but has not started a step.
 
     If `last` is cancelled before its first step, it has deployed nothing, and `own` is still needed.
@@ -257,6 +270,7 @@ def _may_yet_withdraw(tx: Transaction, last: _Deployment, own: _Deployment) -> b
         # start by itself later, even if `last` is cancelled.
         return False
     is_idle = last.state == DeploymentState.RUNNING and not deployments.has_started(tx.db, last.key)
+    # If the run of `last` needs the slot that the run of `own` takes, each would wait for the other forever.
     return is_idle and is_scoped(tx.db) and not _waits_for_slot(tx, last, own)
 
 
@@ -270,8 +284,9 @@ def _await_first_step(tx: Transaction, last: _Deployment, own: _Deployment) -> s
     kinds = [kind for kind in pauses.holding(tx, own.key) if kind != PauseKind.RESTORE]
     # If `own` is older than `last`, it waits for `last` rather than for the pause. It gets a new verdict as soon as
     # `last` starts a step.
-    is_held = kinds and own.age >= last.age and has_pauses(tx.db)
-    return _hold(tx, own, kinds) if is_held else _wait(tx, own, _busy(last))
+    if kinds and own.age >= last.age and has_pauses(tx.db):
+        return _wait_for_pauses(tx, own, kinds)
+    return _wait(tx, own, _busy(last))
 
 
 def _blocks_rollback(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:
@@ -301,7 +316,7 @@ def _advance(
     approval, the end of a pause, and the environment's lock.
     """
     key = own.key
-    held_by = pauses.holding(tx, own.key)
+    held_by = pauses.holding(tx, own.key)  # the kinds of pauses that hold this deployment back
     # The pause after a restore is handled as a doubt that an admin confirms. The other pauses are handled below.
     doubt = _restore_text(own, last) if PauseKind.RESTORE in held_by else verdict.doubt
     is_confirmed = own.confirmed_fence == verdict.fence  # a change to the environment voids a confirmation
@@ -316,7 +331,7 @@ def _advance(
     if approval_requests.hold_back(tx, key, first_to_run):  # requests the approval, if one is needed and missing
         return DeploymentState.ASKING
     if kinds := [kind for kind in held_by if kind != PauseKind.RESTORE]:
-        return _hold(tx, own, kinds)
+        return _wait_for_pauses(tx, own, kinds)
     if last is not None and last.state == DeploymentState.RUNNING:
         return _wait_for_lock(tx, own, holder=last)
     if own.is_rollback:
@@ -352,11 +367,12 @@ def _cancel_tests(tx: Transaction, rollback: _Deployment) -> None:
 
 
 def _wait(tx: Transaction, own: _Deployment, reason: Reason) -> DeploymentState:
+    """Show `reason` on the task of a deployment that must wait, and return the state for the caller to store."""
     deployments.set_wait_reason(tx, own.key, reason)
     return DeploymentState.QUEUED
 
 
-def _hold(tx: Transaction, own: _Deployment, kinds: list[str]) -> DeploymentState:
+def _wait_for_pauses(tx: Transaction, own: _Deployment, kinds: list[str]) -> DeploymentState:
     """Make a deployment wait for the end of pauses, and send a notification whenever these change."""
     reason = ReasonCode.ENVIRONMENT_PAUSED.of(environment=own.environment, pauses=kinds, run_id=own.run_id)
     if kinds == [PauseKind.FREEZE]:
@@ -406,8 +422,8 @@ def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool) -> None
     else:
         holder = own._replace(tests=tests_text)
         tx.db.execute(_NAME_HOLDER, (*own.place, stored_reason(tx, _busy(holder))))
-    deployments.set_wait_reason(tx, own.key, "")
-    tx.has_due_tasks = True
+    deployments.set_wait_reason(tx, own.key, "")  # `own` no longer waits
+    tx.has_due_tasks = True  # wakes the leader, which decides on the stale deployments
 
 
 def _busy(holder: _Deployment) -> Reason:

@@ -4,6 +4,14 @@ Several environments can have one name, and differ in their scope. A scope is th
 environment, `SHARED` if all repositories of the project share it, or `SUBMITTED` if no repository has used it yet.
 A request selects one with `?repository=`. Without that parameter, `repository` is "". `SHARED` is "" too, so comparing
 `repository` with `SHARED` tests whether the request names no repository.
+
+These terms are used:
+
+- A "pause" holds deployments back. Its cause is a freeze by an admin, a rollback, a lost attempt, or the restore of the
+  cluster from a backup. Only an admin may end a freeze or the pause after a restore.
+- A "release" identifies what is deployed. Deployments of the same contents have the same release.
+- The "tests" of a deployment are the tasks that depend on it, up to the next deployment.
+- A "retirement" is a deployment that removes a preview environment.
 """
 
 from __future__ import annotations
@@ -74,7 +82,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
     watcher: Watcher
     why_waiting: WhyWaiting
-    # The check for free disk space. It is never called, because a rollback may use the reserved space.
+    # Unused, but part of the released constructor. A rollback checks no disk space, because it may use the reserve.
     refuse_unless_space: Callable[[], None]
 
     @Route(
@@ -154,7 +162,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         result = (await self.replica.propose(command)).value
         # The result omits the old rule while some masters run an older release.
         old_rule = codec.from_json(EnvironmentRule, str(result.get("replaced", "{}")))
-        weakenings = old_rule.weakenings(rule)
+        weakenings = old_rule.weakenings(rule)  # one sentence for each way in which the new rule may allow more
         # The name alone may be ambiguous. Without `?repository=`, select the environment by a repository of its rule.
         shown_repository = repository or next(iter(rule.repositories), "")
         return await self._answer(request, shown_repository, rule, weakenings)
@@ -299,7 +307,9 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         if not State(source.state).is_terminal and self.replica.command_version < versions.PAUSES_SINCE:
             hint = f"wait for it, or end it with pistage cancel {shlex.quote(source.title)}; then roll back"
             raise PistageError(Code.CONFLICT, f"the rollback repeats {source.title}, which has not finished", hint=hint)
-        # The failed tasks that the deployment depends on keep their results too, so it gets its original inputs.
+        # `kept` lists the tasks that keep their results instead of running again: the successful ones that the
+        # deployment does not affect. With `keeps_failures`, it also lists the failed tasks that the deployment depends
+        # on, so that the deployment gets its original inputs.
         keeps_failures = self.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE
         command = RetryRun(
             run_id=wire.new_id(),
@@ -434,7 +444,8 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
     selects_repository = repository not in {SHARED, SUBMITTED}
     if selects_repository and repository != target["repository"]:
         raise PistageError(Code.CONFLICT, f"{title} is not a run of {repository[:200]}", hint=hint)
-    if not target["has_run"]:
+    is_run_removed = not target["has_run"]
+    if is_run_removed:
         raise PistageError(
             Code.CONFLICT, f"the previous successful deployment is in run {title}, which was removed", hint=hint
         )
@@ -457,8 +468,8 @@ def _refuse_unless_rule_allows(
         is_allowed = rule.allows(target["repository_id"], target["ref"] or "")
         allowed = rule.text
     else:
-        # Without a rule, deployments from a default branch are "protected", and the first one sets `home_id`. From
-        # then on, only protected deployments may be repeated.
+        # Without a rule, deployments from a default branch are "protected". Once the environment has had one, only
+        # protected deployments may be repeated. `home_id` is the repository of the last one, or None before the first.
         is_allowed = target["is_protected"] or environment["home_id"] is None
         allowed = "a default branch"
     if not is_allowed:  # fail here, because a deployment that is rejected later would mark its commit as failed

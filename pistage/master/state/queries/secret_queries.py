@@ -5,6 +5,9 @@ row's `name` is a "storage key": NAME or NAME#NUMBER.
 
 A "given" secret was submitted along with a run. "Sealed" means encrypted with a data key. A data key is in turn
 "wrapped" (encrypted) by a cluster key, whose id is `wrapped_by`.
+
+The SQL constants stand below the functions that use them. `json_each(?)` turns a JSON list into rows, each with one
+item in its column `value`.
 """
 
 from __future__ import annotations
@@ -98,11 +101,14 @@ _SECRETS: Final = f"""
 SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret
                WHERE name NOT LIKE '%:%' OR name LIKE '{PUSH_LOGIN}%')
 """
-# Selects all values of the secret ?2 in the project ?1.
+# A WHERE clause for all values of the secret ?2 in the project ?1. `IS_VALUE_OF` matches NAME and NAME#NUMBER.
 _VALUES: Final = f"WHERE project = ?1 AND {IS_VALUE_OF.format('?2')} ORDER BY name"
-# The parameters are the project, an environment and a repository. The function `rules` keeps the last row of each
-# secret, so the preferred value must sort last. The first sort key is 1 if the value's rule lists the environment, and
-# otherwise 0. The second key is the same for the repository. `IIF` treats an unreadable rule as empty.
+# Selects all values of a project's secrets. The function `rules` keeps the last row of each secret, so the preferred
+# value sorts last. The three parameters are, in order:
+# 1. The project.
+# 2. An environment. The first sort key is 1 if the value's rule lists it, and otherwise 0.
+# 3. A repository. The second sort key does the same for it.
+# `IIF` treats an unreadable rule as empty.
 _RULES: Final = f"""
 {_SECRETS} WHERE project = ?
 ORDER BY ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.environments')),
@@ -173,7 +179,7 @@ async def secrets_to_reencrypt(snapshot: Snapshot, key_id: str, lost: Sequence[s
 
 async def set_after(snapshot: Snapshot, project: str, names: Iterable[str], at: int) -> set[str]:
     """Return those of the secrets `names` that were set after the time `at`."""
-    return {name for (name,) in await snapshot.rows(_FRESH, (project, json.dumps(list(names)), at))}
+    return {name for (name,) in await snapshot.rows(_SET_AFTER, (project, json.dumps(list(names)), at))}
 
 
 async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
@@ -181,7 +187,7 @@ async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
 
     Each item is a pair of the project and the secret's name.
     """
-    return [(project, name) for project, name in await snapshot.rows(_OLD, (at,))]
+    return [(project, name) for project, name in await snapshot.rows(_GIVEN_UNTIL, (at,))]
 
 
 def sources_with_given_secrets(state: Path) -> Generator[str, None, None]:
@@ -192,6 +198,8 @@ def sources_with_given_secrets(state: Path) -> Generator[str, None, None]:
     """
     with closing(connect_reader(state)) as db:
         db.execute("BEGIN")  # read all tables consistently, because a reference may move between them
+        # `SOURCE_COLUMNS` lists where runs, tasks, actions and triggers store their text. The table `definition` has
+        # compressed files, which SQL cannot search, so it repeats the names of their given secrets in `secret_inputs`.
         source_columns = [(table, column) for table, column, _ in SOURCE_COLUMNS.values()]
         for table, column in [("definition", "secret_inputs"), *source_columns]:
             for (text,) in db.execute(f"SELECT {column} FROM {table} WHERE instr({column}, ?)", (SECRET_GIVEN,)):
@@ -235,6 +243,7 @@ def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int, first_r
     return db.execute(sql, {"first_run": first_run, "after": after, "sign": marker})
 
 
+# `IDENTITY` is an environment's name and the log index of its creation, so it differs for a recreated environment.
 _ENVIRONMENTS: Final = f"""
 SELECT name, scope, {IDENTITY} AS identity, rule FROM environment
 WHERE project = ? AND name IN (SELECT value FROM json_each(?)) ORDER BY name, scope
@@ -244,7 +253,9 @@ _SEALED: Final = """
 SELECT name, version, data_key, rule, sealed FROM secret
 WHERE project = ? AND name IN (SELECT value FROM json_each(?))
 """
-# ?1 is the project, ?2 the secrets' names as JSON, ?3 the run's id, and ?4 the task's position.
+# ?1 is the project, ?2 the secrets' names as JSON, ?3 the run's id, and ?4 the task's position. `values_for_task` joins
+# each name (`asked.value`) to one row of `secret`: that for the task's environment, else that for its repository, else
+# the secret's first row.
 _SEALED_FOR_TASK: Final = f"""
 SELECT asked.value, name, version, data_key, rule, sealed FROM {values_for_task("?1", "?2", "?3", "?4")}
 """
@@ -254,5 +265,8 @@ SELECT project, name, version, data_key, sealed FROM secret
 WHERE data_key IN (SELECT id FROM data_key WHERE id <> ? AND wrapped_by NOT IN (SELECT value FROM json_each(?)))
 ORDER BY project, name LIMIT ?
 """
-_OLD: Final = f"SELECT project, name FROM secret WHERE name GLOB '{SECRET_GIVEN}*' AND at <= ? ORDER BY project, name"
-_FRESH: Final = "SELECT name FROM secret WHERE project = ? AND name IN (SELECT value FROM json_each(?)) AND at > ?"
+# In both queries, `at` is when the secret was last set or submitted.
+_GIVEN_UNTIL: Final = (
+    f"SELECT project, name FROM secret WHERE name GLOB '{SECRET_GIVEN}*' AND at <= ? ORDER BY project, name"
+)
+_SET_AFTER: Final = "SELECT name FROM secret WHERE project = ? AND name IN (SELECT value FROM json_each(?)) AND at > ?"

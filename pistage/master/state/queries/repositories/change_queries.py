@@ -3,9 +3,15 @@
 A task is skipped if its files have not changed. That must not turn the branch green if the task failed the last time
 that it ran, or has not finished yet. These queries find out whether it passed.
 
-If a task's files are unchanged since some commit, its `spec` has that commit as `unchanged_since`. The column
-`is_skip_planned` is 1 if the run's plan skipped the task, and 2 if the task was skipped at run time. `leg_of IS NULL`
-leaves out the jobs of a matrix. `snapshot.of_runs` gives access to the tasks of runs that may have been compressed.
+For example, `test` fails at commit A, and commit B changes only the README. The run of B must run `test` again.
+
+The queries rely on these facts:
+
+- If a task's files are unchanged since some commit, its `spec` has that commit as `unchanged_since`.
+- Despite its name, `is_skip_planned` has three values: 1 if the run's plan skipped the task, 2 if the task was skipped
+  at run time without blocking its dependents, and otherwise 0.
+- `leg_of IS NULL` leaves out the jobs of a matrix, and `is_untrusted` is NULL for a trusted run.
+- `snapshot.of_runs` gives access to the tasks of runs that may have been compressed.
 """
 
 from __future__ import annotations
@@ -39,16 +45,17 @@ _OTHER_RUNS: Final = f"""{CHECKED_RUN} WHERE id IN (
   ORDER BY other.id DESC LIMIT {_RUNS_MAX})
 ORDER BY id DESC
 """
-# Selects the tasks of a run whose files are unchanged, but that have not been skipped. `since` is the commit with which
-# their files were compared.
-_STILL_WAITING: Final = """
+# Selects the tasks of a run whose files are unchanged, but that have not been skipped. An unchanged task is skipped
+# once it is known to have passed, so these are not known to have passed at `since`, the commit that was compared.
+_UNCHANGED_BUT_NOT_SKIPPED: Final = """
 SELECT name, json_extract(spec, '$.unchanged_since') AS since FROM task
 WHERE run_id = ? AND leg_of IS NULL AND NOT is_skip_planned AND since != ''
 """
-# Selects a task's state, and whether the task counts as passed. It does in these cases:
-# - It succeeded, or is allowed to fail.
-# - It was skipped at run time. The WHERE clause excludes the value 1, so a true `is_skip_planned` can only be 2.
-# - It was skipped, and only runs after a failure.
+# Selects a task's state, and whether the task counts as passed. The three alternatives of the second column are:
+# 1. It succeeded.
+# 2. It is allowed to fail.
+# 3. It was skipped, either at run time or because it only runs after a failure. The WHERE clause excludes the value 1,
+#    so a true `is_skip_planned` can only be 2.
 # There is no row if the plan skipped the task or marked it as unchanged, because that run says nothing about the task.
 _TASK: Final = """
 SELECT state, state = 'succeeded' OR may_fail OR state = 'skipped' AND (is_skip_planned OR run_when = 'failure')
@@ -68,12 +75,12 @@ async def unpassed_tasks(snapshot: Snapshot, repository_id: str, git: GitFacts, 
     A failed run may have been deleted. The failure is then inferred from `last_id`, the run of the last push: there,
     the task was not skipped although its files were unchanged.
     """
-    results = await results_of_ref(snapshot, repository_id, git.ref, git)
+    results = await results_of_ref(snapshot, repository_id, git.ref, git)  # the latest result of each task, by name
     details = await snapshot.of_runs([last_id])
-    waiting = await details.rows(_STILL_WAITING, (last_id,))
+    not_skipped = await details.rows(_UNCHANGED_BUT_NOT_SKIPPED, (last_id,))
     # `was_not_needed` means that the task was skipped at run time, or was skipped and only runs after a failure.
     unpassed = {task: last.commit for task, last in results.items() if not (last.has_passed or last.was_not_needed)}
-    inferred = {task: since for task, since in waiting if task not in results}
+    inferred = {task: since for task, since in not_skipped if task not in results}
     return inferred | unpassed
 
 
@@ -89,8 +96,8 @@ async def has_passed_since(snapshot: Snapshot, run_id: str, task: str, commit: s
         if row is None:
             continue
         state, has_passed = row
-        # The task also counts as passed if its run's commit status ("check") is green. That status ignores some
-        # deployments, so it can be green although the task has not run.
+        # The task also counts as passed if its run's commit status ("check") is green. This matters for the deployments
+        # that the status ignores: they have not turned the branch red, even if they have not run.
         if has_passed or await state_of_check(snapshot, run) is State.SUCCEEDED:
             return run["debugged"] is None  # a success in a debugged run does not count
         is_newer = run["id"] > run_id

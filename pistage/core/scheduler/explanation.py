@@ -10,7 +10,8 @@ The scheduler groups queued tasks in three ways:
 - A `WaitingLine` holds the tasks that have the same band, shape and concurrency group. Its `gate` describes that group.
 
 The `View` is the scheduler's model of the cluster. Its `fleet` has the agents, and its `gates` count the runs and tasks
-that limits apply to. In this module, a "hold" is a reason to wait that does not depend on an agent.
+that limits apply to. `gates.is_open` says whether those limits let a line start a task. `held` has the shapes that
+their project's quota blocks. In this module, a "hold" is any reason to wait that does not depend on an agent.
 """
 
 from __future__ import annotations
@@ -66,6 +67,7 @@ class Explanation(Frozen):
     - `agents` has the reasons for each agent that serves the task's project.
     - `other_agents` explains why the remaining agents do not serve the project, and is "" if there are none.
     - `is_placeable` is false if no agent could ever run the task.
+    - `is_colocated` means that the task shares volumes or networks with other tasks, its `gang`, on one agent.
     """
 
     holds: tuple[str, ...]
@@ -223,7 +225,7 @@ class Explainer:
         runs = gates.groups.get(group, set())
         if len(runs) >= task.group_limit:
             yield f"concurrency group {_group_name(group)}: {len(runs)} of {task.group_limit} running ({_named(runs)})"
-        elif task.is_backfill and group in gates.awaited:
+        elif task.is_backfill and group in gates.awaited:  # ordinary runs of the group have queued tasks
             yield "waits behind the other runs of its concurrency group, since it is in a backfill"
 
     def _queue_holds(self, band: Band) -> Iterator[str]:
@@ -259,20 +261,21 @@ class Explainer:
         total = 0
         own_standing = self._standing_of(own)
         sort_key = entry.place
-        before = sum(other.count_before(sort_key) for other in own.all_lines())  # ahead in its own band
+        ahead_in_own_band = sum(other.count_before(sort_key) for other in own.all_lines())
         for band in self._view.bands.values():
             standing = self._standing_of(band)
             total += standing.length
             if band is own:
                 continue
             whose = band.owner if band.project is own.project else _OTHER_PROJECTS
-            lead, goes_first = self._compare_bands(band, standing, own, own_standing)
-            if lead > 0:
+            levels_above, goes_first = self._compare_bands(band, standing, own, own_standing)
+            if levels_above > 0:
                 ahead[whose] += standing.length
-            elif lead == 0:  # bands of one level take turns
-                ahead[whose] += min(standing.length, before + 1 if goes_first else before)
-        behind = _owner_with_most_ahead(ahead, own.owner, before)
-        place_now = before + ahead.total() + 1
+            elif levels_above == 0:  # bands of one level take turns
+                turns = ahead_in_own_band + 1 if goes_first else ahead_in_own_band
+                ahead[whose] += min(standing.length, turns)
+        behind = _owner_with_most_ahead(ahead, own.owner, ahead_in_own_band)
+        place_now = ahead_in_own_band + ahead.total() + 1
         # The task may have been queued after the counts were cached.
         return QueuePosition(place=place_now, count=max(total, place_now), behind=behind)
 
@@ -280,7 +283,8 @@ class Explainer:
         """Return by how many levels `band` is more urgent than `own`, and whether it goes first if they take turns."""
         if band.project is own.project or not self._view.gates.are_queues_by_project:
             return standing.level - own_standing.level, standing.share < own_standing.share
-        # The priorities of runs do not count between projects. See `Band.level_among_projects`.
+        # Each project has its own queues, so a run's priority counts only within its project, and is subtracted here.
+        # See `Band.level_among_projects`.
         level = standing.level - band.priority
         own_level = own_standing.level - own.priority
         # With equal shares, the band that was served longer ago goes first.

@@ -6,6 +6,10 @@ permissions, is written into its file, so callers that differ in these get separ
 A `Term` is the translated value of a GitHub expression. A `KnownTerm` is computed during the import, and has one value
 for each job of the matrix. A `PlannedTerm` is a Pistage expression, such as `.needs.build.outputs.tag`.
 
+An `ExpressionScope` evaluates a GitHub string: `term` gives a `Term`, `text` the final string, and `template` a Pistage
+template. A `Draft` is the Pistage YAML that is being built, as a dict. A `Conversion` is the state of one file's
+import, including its "todos", which tell the user what to convert by hand.
+
 `substituted(node, resolve, at=None)` replaces references such as `inputs.os` in a YAML tree. With `at=None`, the nodes
 keep their own line numbers.
 """
@@ -74,7 +78,8 @@ def converted_callee(
     """Convert the workflow that `job` calls, and return a copy of `call` with the results.
 
     An input of the workflow normally becomes a parameter of the converted file. With `is_fixed`, an input whose value
-    is known during the import is written into the file instead.
+    is known during the import is written into the file instead. That is the fallback if the conversion with parameters
+    fails or leaves todos, and it gives each matrix job its own file.
     """
     if not (uses := as_text(job.get("uses"))).startswith("./"):
         raise NotConvertedError("a workflow of another repository is not converted: copy it here, and import again")
@@ -83,7 +88,7 @@ def converted_callee(
     interface = as_mapping(events_in(root.get("on")).get("workflow_call"))
     call = replace(
         call,
-        contexts=replace(call.contexts, at=root, variables={}),
+        contexts=replace(call.contexts, at=root, variables={}),  # `at` is the source position for remarks
         uploads=[replace(one, job=OUTER + one.job) for one in call.uploads],
         chain=(*call.chain, path),
         conversion=Conversion(outer.read, origin=path, image=outer.image, work=outer.work),
@@ -91,10 +96,10 @@ def converted_callee(
         draft={"inputs": {}},
         outputs=as_mapping(interface.get("outputs")),
     )
-    # `fixed` maps references such as `inputs.os` to the text that replaces them in the called workflow.
-    fixed = _pass_inputs(job, as_mapping(interface.get("inputs")), scope, call, is_fixed=is_fixed)
-    call.outputs = as_mapping(substituted(call.outputs, fixed.get, at=None))
-    with_inputs = as_mapping(substituted(root.without("on"), fixed.get, at=None))
+    # `inserted` maps references such as `inputs.os` to the text that replaces them in the called workflow.
+    inserted = _pass_inputs(job, as_mapping(interface.get("inputs")), scope, call, is_fixed=is_fixed)
+    call.outputs = as_mapping(substituted(call.outputs, inserted.get, at=None))
+    with_inputs = as_mapping(substituted(root.without("on"), inserted.get, at=None))
     call.draft |= convert(_with_secrets(with_inputs, job), call.conversion, call)
     outer.work = call.conversion.work  # both files count towards one limit on work
     _move_files_to_call(call)
@@ -104,8 +109,8 @@ def converted_callee(
 def _move_files_to_call(call: WorkflowCall) -> None:
     """Move the caller's artifacts from the `files` of the called tasks to those of the call.
 
-    Only the call can name the tasks of the caller. So `caller.build.dist` in a called task becomes `build.dist` in the
-    call, which then needs `build`.
+    A task in the called file cannot refer to tasks in the caller's file, but the calling task (`call.task`) can. So the
+    artifact `caller.build.dist` in a called task becomes `build.dist` in the calling task, which then needs `build`.
     """
     for task in call.draft.get("tasks", {}).values():
         keys = [key for key, artifact in task.get("files", {}).items() if artifact.startswith(OUTER)]
@@ -148,8 +153,8 @@ def outputs_of(name: str, call: WorkflowCall, scope: ExpressionScope) -> dict[st
             if _reads_hidden_values(value):
                 continue
             text = _OUTPUT.sub(exported, value)
-            is_computed = not _OUTPUT.fullmatch(value) and value != "''"
-            if is_computed:  # like a plain output, it must be empty if the call is skipped
+            is_empty_if_skipped = _OUTPUT.fullmatch(value) is not None or value == "''"
+            if not is_empty_if_skipped:  # a computed value must also be empty if the call is skipped
                 text = f"{atom(text)} if {task_reference(name)}.state != 'skipped' else ''"
             outputs[key.lower().replace("-", "_")] = planned_text(text)
     return outputs
@@ -207,7 +212,7 @@ def _pass_inputs(
     given = {name.lower(): as_text(one) for name, one in as_mapping(job.get("with")).entries.items()}
     if unknown := sorted(given.keys() - {name.lower() for name in declared.entries}):
         raise NotConvertedError(f"the called workflow has no input '{unknown[0][:60]}'")
-    fixed: dict[str, str] = {}
+    inserted: dict[str, str] = {}
     for name, node in declared.entries.items():
         github_input = as_mapping(node)
         kind = as_text(github_input.get("type"))
@@ -216,7 +221,7 @@ def _pass_inputs(
         text = given.get(name.lower(), default)
         reference = f"inputs.{name.lower()}"
         if _must_be_inserted(text, kind, scope, is_fixed=is_fixed):
-            fixed[reference] = _inserted_text(scope.text(text), kind)
+            inserted[reference] = _inserted_text(scope.text(text), kind)
             continue
         parameter = _parameter_name(name, call.draft["inputs"])
         is_given = name.lower() in given
@@ -224,7 +229,7 @@ def _pass_inputs(
         if is_given or "${{" in default:  # the caller also evaluates a default with expressions, and passes the result
             call.task["with"][parameter] = _typed(scope.template(text), kind)
         call.contexts.values = {**call.contexts.values, reference: _term_of(parameter, kind)}
-    return fixed
+    return inserted
 
 
 def _default_of(github_input: MapNode) -> str:
@@ -310,5 +315,6 @@ def _with_secrets(root: MapNode, job: MapNode) -> MapNode:
         jobs[name] = own
         if isinstance(own.get("secrets"), ScalarNode):  # a nested `inherit` passes on only what this workflow was given
             jobs[name] = replace(own, entries=own.entries | {"secrets": node_of(secrets, own)})
+    # Replace the secrets outside the jobs too, as in the top-level `env`. Then put in the jobs from above.
     rest = as_mapping(substituted(root, resolve, at=None))
     return replace(rest, entries=rest.entries | {"jobs": replace(as_mapping(root.get("jobs")), entries=jobs)})

@@ -15,9 +15,9 @@ Other terms:
 
 - In a `DeploymentCase`, `own` is the waiting deployment, and `begun` lists the environment's started deployments.
   `head` is the latest commit of the run's ref, and `default_head` that of the default branch. `fence` is the version
-  of the environment's state that was read.
+  of the environment's history and rule that was read. The verdict is valid only for that version.
 - A deployment is *protected* if it is of the default branch, or if the environment's rule allows it. `home` is the
-  repository of the last protected one.
+  repository of the last protected one. From then on, only its default branch may deploy, unless a rule is set.
 - `age` identifies a run with its retries. Despite its name, it is higher for a newer run.
 - A *preview* is an environment named `review/...`. A *retirement* is a task with `retires`, which tears one down.
 - A *part* is one of several components that different tasks deploy to one environment, such as an API and a website.
@@ -112,7 +112,8 @@ async def _verdict_of_trusted_run(
     if superseded := _superseded_in_preview(case):
         return replace(verdict, superseded=superseded)
     if case.own.is_retirement:
-        return verdict  # allowed, and with `is_protected` unset, so that other refs can still deploy there afterwards
+        # The retirement is allowed. It is not marked as protected, which would keep other refs out afterwards.
+        return verdict
 
     case = replace(case, begun=since_retirement(case.begun))  # earlier deployments have been torn down
     rivals = await _with_current_names(case, ancestry)
@@ -279,7 +280,8 @@ async def _compare_with_rivals(
     is_ahead = False
     for at, rival in enumerate(rivals):
         is_same_task = rival.has_task_of(own)
-        is_overruled = _is_overruled(case, rival, before=rivals[at + 1 :])
+        started_before_rival = rivals[at + 1 :]  # the latest start comes first
+        is_overruled = _is_overruled(case, rival, before=started_before_rival)
 
         # First find out whether the rival takes precedence. If so, `newer` describes the rival.
         newer = ""
@@ -358,7 +360,7 @@ def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, *, before: Seq
     if not case.has_pauses:
         return is_later and (own.is_rollback or rival.is_rollback)
     if own.is_rollback:
-        # The rollback has paused the environment, so a deployment that began after it was requested was let through.
+        # Requesting a rollback pauses the environment. If a deployment began after that, a person let it through.
         was_let_through_pause = not rival.is_rollback and rival.begun_at > case.asked_at
         return is_later or was_let_through_pause
     return is_later and rival.is_rollback and _would_undo_rollback(own, rival, before)
@@ -491,7 +493,7 @@ async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDep
             if one.repository == own.repository and await ancestry.is_ancestor(one.commit, own.commit):
                 return False
     except PistageError as problem:
-        _raise_if_temporary(problem)
+        _raise_if_temporary(problem)  # otherwise a commit is gone, so the deployment cannot be proven safe
     return True
 
 

@@ -1,9 +1,16 @@
 """Reads a container's output from the container engine's log, and marks where output may be lost.
 
-Output is lost in an engine outage, also called an "absence". An engine that stops loses what it had read from the
-container but not yet logged: an incomplete line and the most recent output. The engine's log and the data that an
-attached client received are both prefixes of the real output, so the longer of the two is used. A gap is recorded
-before the output that is logged after the engine restarts. Message timestamps show which output came before the outage.
+The agent has two sources of output: it receives it live while it is attached to the container, and it can read the
+engine's log. Output can be lost in three ways:
+
+1. The engine has an outage, which names in the code call an "absence". It loses what it had read from the container
+   but not yet logged. Both sources are prefixes of the real output, so the longer one is used, followed by a gap.
+   Message timestamps show which output came before the outage.
+2. The engine's log driver is still far behind when the container exits. See `may_be_truncated`.
+3. An attached client stops reading, which blocks the container's pipes. See `may_have_been_blocked`.
+
+`BLOCKING_BYTES` is how much the engine buffers before it stops reading the pipes. `OUTPUT_GRACE_S` is how long it keeps
+reading them after the container exits.
 """
 
 from __future__ import annotations
@@ -24,7 +31,7 @@ from pistage.value import Frozen, Mutable, field
 #: The most output that an engine can lose when it stops: the capacity of its pipe and buffers.
 _TAIL_BYTES = 64 * limits.KIB
 #: Docker closes a container's log ten seconds after the exit at the earliest, and drops what it has not logged by then.
-_LOG_GRACE_S = 9.0
+_LOG_GRACE_S = 9.0  # those ten seconds, minus a margin
 _SETTLE_S = 0.5  # a line that is unchanged after this time has been written completely
 
 
@@ -89,7 +96,7 @@ class ContainerLog(Mutable, kw_only=False):
     # For each stream, the offset up to which the sink's output came from the log.
     _copied_from_log: dict[int, int] = field(default_factory=dict)
     _walks: dict[int, _Walk] = field(default_factory=dict)
-    _last: tuple[int, bytes] | None = None  # last stream and message read
+    _last: tuple[int, bytes] | None = None  # the stream and message that `_read` last processed
     _unconfirmed: tuple[int, bytes] | None = None  # the last message of the previous poll
 
     def __post_init__(self) -> None:
@@ -218,17 +225,20 @@ class ContainerLog(Mutable, kw_only=False):
     async def _confirmed(self, messages: AsyncIterator[tuple[int, bytes]]) -> AsyncIterator[tuple[int, bytes]]:
         """Yield `messages`. The last may be incomplete, so yield it only if the previous poll ended with it too."""
         earlier = self._unconfirmed
-        held = None
+        newest = None
         async for message in messages:
-            if held is not None:
-                yield held
-            held = message
-        self._unconfirmed = held
-        if held is not None and held == earlier:
-            yield held
+            if newest is not None:  # another message follows it, so it is complete
+                yield newest
+            newest = message
+        self._unconfirmed = newest
+        if newest is not None and newest == earlier:
+            yield newest
 
     async def _read(self, sink: Sink, *, is_following: bool, is_polling: bool = False) -> None:
-        """Copy the log from its start to `sink`, which skips what it already has. Mark a gap at each outage."""
+        """Copy the log from its start to `sink`, which skips what it already has. Mark a gap at each outage.
+
+        `is_following` waits for further messages. `is_polling` withholds a last message that may be incomplete.
+        """
         # Outages are timed by the agent's clock, but messages by the engine's.
         ahead_ns = await self.engine.clock_ahead_ns() if self._absences else 0
         outage_times_ns = [absence.at_ns + ahead_ns for absence in self._absences]

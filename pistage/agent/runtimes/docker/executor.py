@@ -6,8 +6,10 @@ A `Context` is the plan's description of a step container. Such a container runs
 - A single-command container has the step's command as its main process. The supervisor's `feed` subcommand may still
   launch that command, but then replaces itself with it.
 
-A `SharedContainer` is created when it is first needed. Its supervisor then creates the directories `workdirs`, and
-makes them and the existing directories `own` writable for the `users`. `keys` identifies the commands that run in it.
+`_is_always_supervised` chooses from the plan alone. Otherwise `_needs_supervisor` decides when the command starts.
+
+A command's `key` is its id within the attempt: a step's id, or "s0" for the first service. A "lone script" is a script
+that is its task's only step, and needs a checkout, artifacts or reports.
 
 An attempt is "inherited" if it began before the agent restarted, so its containers may exist already. The `_create`
 methods return a container's id, or None if that container had already been started. Their parameter `vetted` lists the
@@ -140,7 +142,7 @@ class DockerExecutor:
         self._shared: dict[str, SharedContainer] = {}  # by context id
         self._trees: dict[str, FileTree] = {}  # by step id
         # The single-command containers into which the supervisor was copied for a debug shell.
-        self._supervised: set[str] = set()
+        self._prepared_for_shell: set[str] = set()
         self._supervisor_lock = asyncio.Lock()
         self._ports_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._programs = DockerPrograms(
@@ -206,7 +208,7 @@ class DockerExecutor:
         )
 
     async def wait_for_place(self, tell: ReportWaiting) -> bool:
-        """Return at once, because the masters have already reserved capacity for the attempt."""
+        """Return False at once: the masters have reserved capacity, so there is no wait to exclude from the timeout."""
         return False
 
     async def resolve_tags(self) -> None:
@@ -237,7 +239,6 @@ class DockerExecutor:
                 service = replace(service, secrets=())
                 command = replace(service_command(service, index), is_resumed=command.is_resumed)
             was_supervised = await self._was_supervised(name)
-            has_started = was_supervised is not None
             if was_supervised is not None:  # a started container keeps running the way it was started
                 is_supervised = was_supervised
             else:
@@ -247,7 +248,7 @@ class DockerExecutor:
                 supervised_service = ExecService(service, name, shared, image, self._notes)
                 self._services.kept[name] = supervised_service
                 await supervised_service.start(command, follow)
-            elif command.is_resumed and has_started:
+            elif command.is_resumed and was_supervised is not None:  # it started before the agent restarted
                 follow(await self._found(name, command))  # it may have exited since, and must not run again
             else:
                 await self._start_main_service(name, command, follow)
@@ -315,9 +316,9 @@ class DockerExecutor:
                 return await self._shared_container(context).shell(command)
             name = f"{self._prefix}-{context.id}"
             async with self._supervisor_lock:
-                if name not in self._supervised:
+                if name not in self._prepared_for_shell:
                     await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
-                    self._supervised.add(name)
+                    self._prepared_for_shell.add(name)
             pipes = await ShellExec.start(self._engine, name, "")  # as the container's default user
         return ShellLauncher(pipes=pipes, env=command.env, workdir=command.workdir)
 
@@ -380,6 +381,11 @@ class DockerExecutor:
         return is_supervised_container(inspected)
 
     def _shared_container(self, context: Context) -> SharedContainer:
+        """Return the supervised container of `context`. The engine creates it only when it is first needed.
+
+        Its supervisor then creates the directories `workdirs`, and makes them and the existing directories `own`
+        writable for the `users`. `keys` has the keys of the commands that run in it.
+        """
         if context.id not in self._shared:
             steps = self._assign.task.steps_in(context)
             # A lone script may expect to be the main process, so its log also gets what is written to /proc/1/fd/1.
@@ -529,7 +535,7 @@ class DockerExecutor:
         if container is None:
             return await self._found(f"{self._prefix}-{context.id}", command)
         archives = self._output_archives(context) + ([command.archive] if command.archive else [])
-        if command.summary_of and not runs_as_root:
+        if command.summary_of and not runs_as_root:  # such a user cannot create the file in `_OWN_SUMMARIES`
             archives.append(writable_file(spec.env[output_files.SUMMARY]))
         if spec.entrypoint == (supervisor.PATH,):
             archives.append(supervisor.archive(self._engine.architecture))
@@ -546,7 +552,7 @@ class DockerExecutor:
             self._notes,
             command.key,
             loses_newlines=self._resources.loses_newlines,
-            outlives_engine=self._resources.log_driver != "local",
+            outlives_engine=self._resources.log_driver != "local",  # the driver is `local` except on Podman
             tears_lines=self._resources.is_podman,
         )
 
@@ -584,6 +590,7 @@ class DockerExecutor:
             mounts=mounts,
             resources=context.resources,
             shm_bytes=context.shm_bytes,
+            # A volume protects the supervisor from kaniko, which deletes the root file system but skips mounts.
             has_supervisor_volume=can_serve_workspace(self._assign.task) and is_lone_script(self._assign.task),
             has_secret_files=any(use.is_file for step in self._assign.task.steps_in(context) for use in step.secrets),
         )
@@ -701,9 +708,11 @@ class DockerExecutor:
     async def _send_creation(self, name: str, body: Mapping[str, Any]) -> str:
         # No container uses the volumes while an image is pulled, so they may have been removed since their creation.
         await self._attachments.check_volumes()
-        check_workspace_mount(self._notes)
+        check_workspace_mount(self._notes)  # raises if the workspace or the tools were unmounted, as by a reboot
         if self._private is not None:
+            # Make the private engine privileged, and let the containers that use it join its network.
             body = self._private.with_rights(name, body)
+        # Finish the call even if this task is cancelled, so that the container can be removed.
         return await self._resources.complete_call(self._engine.create(name, body))
 
     async def _was_started(self, name: str) -> bool:
@@ -738,8 +747,11 @@ class DockerExecutor:
         return ()
 
     def retire(self, context: Context) -> None:
+        """Remove a container whose steps have finished, in the background, and then release its GPUs."""
         name = f"{self._prefix}-{context.id}"
-        if self._workspace.take_over():  # the container must stay, because the agent reaches the workspace through it
+        # Only a task with a single step container can use it to reach the workspace. That container must stay.
+        serves_workspace = self._workspace.take_over()
+        if serves_workspace:
             self._resources.in_background(self._workspace.kill_leftovers())
         elif name not in self._created and not self._notes.is_inherited:  # there is no container to remove
             self._gpus.release(context)
@@ -785,7 +797,7 @@ class DockerExecutor:
             for name in sorted(names - removed, key=lambda name: name.endswith(f"-{ENGINE}")):
                 await self._engine.remove(name)
             await self._attachments.remove()
-        self._programs.let_go()
+        self._programs.let_go()  # allows the attempt's package volumes to be evicted
         self._resources.layers.release(self._assign.attempt_id)
         self._resources.binds.unpin(self._assign.attempt_id)
         self._gpus.release_all()

@@ -3,6 +3,10 @@
 The gateway runs in the agent, and a tunnel connects it to ports on the engine's loopback. `hosts.toml` files tell the
 engine to try the gateway first. If the gateway answers a pull with 404 or a push with 307, the engine contacts the
 real registry itself.
+
+A private engine is a Docker engine that runs in a container, for a task's steps and builds. The gateway has three
+parts: the mirror answers pulls, `RegistryPushes` receives pushes, and the optional build registry serves the images and
+layer caches that Pistage's builds produce. A build's `logins` maps registry hosts to their credentials.
 """
 
 from __future__ import annotations
@@ -57,7 +61,9 @@ class AttemptGateway:
 
     The engine contacts the registries in `insecure` directly, because the engine's flags that allow an insecure
     registry have no effect if that registry has a mirror.
-    `unrunnable` is the reason, if any, why the runtime cannot start containers from unpushed images.
+
+    Some runtimes can run a built image only after it is pushed to a registry. `unrunnable` then says why, and is ""
+    otherwise. `remark` shows a warning to the user, and `notebook` is the attempt's part of the agent's journal.
     """
 
     #: Whether the engine may have contacted a registry itself with a build's login. BuildKit then caches the login, so
@@ -99,6 +105,7 @@ class AttemptGateway:
         """Serve the attempt's built images and layer caches. Call this before `serve`."""
         registry = BuildRegistry(blobs, open_image)
         self._servers[loopback_port(BUILD_REGISTRY)] = _server(registry.handle)
+        # On the mirror's port, the registry answers for built images that the masters store, and passes on the rest.
         self._servers[MIRROR_PORT] = _server(partial(registry.handle, mirror=self._handle))
         return registry
 
@@ -134,7 +141,8 @@ class AttemptGateway:
             await tunnel.listen(MIRROR_PORT)
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        # After a redirect, the engine resolves the relative URL of an upload against the gateway.
+        # A PUT is a push even outside `PUSH_PATH`. It arrives there after a redirect, because the engine resolves the
+        # real registry's relative upload URL against the gateway.
         is_push = request.path.startswith(f"{PUSH_PATH}/") or request.method == "PUT"
         is_served = False
         try:
@@ -197,14 +205,15 @@ class AttemptGateway:
         """
         if options and not options.pushes:
             self._refuse_unrunnable_image(step_id)
-        if not self._steps:
+        if not self._steps:  # no other step is running, so `explain` does not need the earlier failures
             self._mirror.failures = {}
             self._pushes.failures = {}
         self._steps[step_id] = options
         self._share_logins()
         if options is not None:
             await self._pushes.expect(options, self._insecure)
-            self.has_lent_login |= any(one in self._insecure for one in options.logins)
+            # The engine logs in to an insecure registry itself.
+            self.has_lent_login |= any(host in self._insecure for host in options.logins)
         pull = next((one.pull for one in reversed(self._steps.values()) if one), None)
         runtime_images = self._store.own  # the image store of the agent's runtime, which knows the agent's policy
         self._mirror.policy = pull or runtime_images.tags.default
@@ -233,9 +242,11 @@ class AttemptGateway:
     def explain(self, options: BuildOptions | None) -> str:
         """Describe a registry outage during a step that has just failed, or return "" if there was none.
 
-        `options` is None unless the step is a build. For a build, any outage counts, and rejected pulls and failed
-        pushes become warnings. A script may expect a pull to fail, so for a script an outage counts only if the
-        registry has answered with an HTTP status. Failures of the layer cache's image are ignored.
+        - For a build, which has `options`, any outage counts. Rejected pulls and failed pushes become warnings.
+        - A script may expect a pull to fail, as from a host that does not exist. So an outage counts only if the
+          registry has answered with an HTTP status.
+
+        Failures of the layer cache's image are ignored.
         """
         is_build = options is not None
         cache = parse_reference(options.cache_image) if options and options.cache_image else None
@@ -268,7 +279,7 @@ class AttemptGateway:
         return await self.succeeds(f"({docker} tag {name} {target} && {docker} push -q {target}) >&2")
 
     async def _is_nested(self, registry: str) -> bool:
-        """Return whether `registry` is on loopback, and a service or container of the attempt listens on its port."""
+        """Return whether `registry` runs inside the attempt: a service or container listens on its loopback port."""
         port = loopback_port(registry)
         if not port or port in self._servers:
             return False

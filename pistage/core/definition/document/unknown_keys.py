@@ -3,9 +3,14 @@
 Typos and keys of other tools are errors on submission, because the pipeline would otherwise run at a time, in a place
 or in a way that its author did not intend.
 
-A "level" is a kind of mapping, such as a file, a task or a step. `homes` tells for each known key at which levels it
-belongs: `home.level` names the first of file, task and step that accepts the key. `home.only` names all such levels, as
-in "a task or a step", and is set only for a key that is reported as misplaced anywhere else.
+Such a probable mistake has the severity "slip", which is only a warning in a file that is already stored.
+
+A "level" is a kind of mapping, and `level.what` is its name, such as "a task". `homes` tells where each key belongs:
+
+- `home.level` names the first of file, task and step that accepts the key.
+- `home.only` names all levels that accept it, as in "a task or a step". Only some keys have this. Anywhere else, they
+  get `_misplaced_key` at once. The other keys get `_key_of_another_level`, and only if no other explanation fits.
+- `home.is_minor` means that misplacing the key is only a warning.
 
 A "note" is a key that the author probably wrote as documentation, so it gets only a warning. The sets of keys, such as
 `WORK` and `GUARDS`, and the tables of advice are at the end of this module.
@@ -124,7 +129,7 @@ def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
     """Look up advice on how to replace a key of another CI tool, or return None.
 
     Advice for this particular value is preferred, then advice for this kind of mapping (`level`), then general advice
-    for the key.
+    for the key. Advice for a value only refines the other two: without either of them, the result is None.
     """
     name = _plain(key)
     for_any_value = _OWN.get(level.what, {}).get(name)
@@ -188,8 +193,9 @@ def _severity_near(known: str, value: str) -> Literal["slip", "warning"]:
     It is only a warning if the key may be a note, as `built: 2024` is although it resembles `build`. But a key such as
     `wiat: {runs: …}` is clearly meant as `wait`, because its value has `runs`.
     """
-    is_guard = known == "wait" and _is_mapping_with("runs", value)
-    return "warning" if known in _NEAR_NOTES and not is_guard else "slip"
+    if known == "wait" and _is_mapping_with("runs", value):
+        return "slip"
+    return "warning" if known in _NEAR_NOTES else "slip"
 
 
 def _is_mapping_with(key: str, value: str) -> bool:
@@ -198,7 +204,7 @@ def _is_mapping_with(key: str, value: str) -> bool:
 
 
 def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str, KeyHome]) -> UnknownKey:
-    """Return the diagnostic for an unknown key that is not a misspelling of a key of `level`.
+    """Return the diagnostic for an unknown key that no other explanation fits.
 
     `level` is the kind of mapping that contains the key: a file, a task or a step. A key that appears to belong in
     another kind of mapping is reported as a probable mistake. Any other key gets only a warning.
@@ -225,8 +231,8 @@ def _hint_of_valid_keys(key: str, level: Level) -> str:
     if len(level.keys) <= _LISTED_KEYS_MAX:
         return f"{level.what} can have {', '.join(sorted(level.keys))}; {custom}"
     hint = f"see {_REFERENCE_PAGE} for all keys; {custom}"
-    tolerated = {declared.name for declared in level.declared if not declared.has_effect}
-    nearest = [f"'{name}'" for name in _nearest_keys(key, level.keys - tolerated)]
+    ineffective_keys = {declared.name for declared in level.declared if not declared.has_effect}
+    nearest = [f"'{name}'" for name in _nearest_keys(key, level.keys - ineffective_keys)]
     if not nearest:
         return hint
     subject = "the nearest key is" if len(nearest) == 1 else "the nearest keys are"

@@ -1,4 +1,8 @@
-"""Resolution of the actions that a pipeline file calls. Each is looked up once, parsed, and pinned by its hash."""
+"""Loads the actions and files that a pipeline file calls (`Library`), and detects a file's format (`dialect_of`).
+
+A step's `dep` inserts the steps of the called pipeline, and a task's `call` runs its tasks. Each name is looked up and
+parsed once. A `Pin` records which version was used: the hash of an action, or the commit of another repository's file.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +89,7 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
     if tasks_key_of(root) == "tasks":  # false if another key, such as `uses` or `run`, also defines what to run
         return "pistages"
     if root.entries.keys() >= {"tasks", "uses"}:
-        # A "slip" is an error in a new file, but only a warning in a stored file or an action, which ignores `tasks`.
+        # A "slip" is an error in a new file. In a stored file or an action, it is a warning, and `uses` wins.
         message = "'tasks' cannot be combined with 'uses', its older name"
         report.slip(root.keys["tasks"], "two-dialects", message, "move all tasks under 'tasks', and remove 'uses'")
     keys = [key for key in (*_YAML_KEYS, *_JSON_KEYS) if key in root.entries]
@@ -169,7 +173,7 @@ class Library(Mutable, kw_only=False):
     # For each called name, the file of another repository that it means, or None for an action or a local file.
     _remotes: dict[str, RemoteFile | None] = field(default_factory=dict)
     _is_root_accepted: bool | None = None  # None until `is_root_accepted` computes it
-    parse: TreeReader = read_tree
+    parse: TreeReader = read_tree  # turns a file's text into a tree of nodes
 
     def is_root_accepted(self) -> bool:
         """Return whether the root file is the latest version of a registered action, and an admin accepted it."""
@@ -200,9 +204,10 @@ class Library(Mutable, kw_only=False):
     def definition_of(
         self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...], remote: RemoteFile | None = None
     ) -> Definition | None:
-        """Return the parsed action that `dep` names, or None after reporting a diagnostic.
+        """Return the pipeline that a step's `dep` names, if it can become steps, or None after reporting a diagnostic.
 
-        `chain` lists the calling actions, outermost first.
+        `chain` lists the calling actions, outermost first. `remote` is set if `dep` means a file of another repository.
+        `report` takes the diagnostics of the calling file, while `lint_report` collects those of all files.
         """
         found = self.pipeline_of(dep, report, chain, remote)
         name = shortened(dep.text)
@@ -264,7 +269,7 @@ class Library(Mutable, kw_only=False):
         return name if is_action else run_name(self.commit.git, name)
 
     def has_root_schedule(self) -> bool:
-        """Return whether the root file has a schedule."""
+        """Return whether the root file has a schedule. The planner asks this when it checks a task's `wait`."""
         document = read_document(self.root_text, LintReport(), parse=self.parse)
         return document is not None and document.root.get("schedule") is not None
 

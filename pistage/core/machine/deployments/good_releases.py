@@ -1,7 +1,8 @@
 """Records whether the tests of a deployment have passed, which makes its release good.
 
 A deployment's tests are later tasks of the same run, such as `smoke` after `deploy`. The column `tests` lists their
-positions, and is reset to NULL once the deployment has been replaced. The verdict is the column `is_untested`.
+positions, and is reset to NULL once the deployment has been replaced. The column `is_untested` is true until they have
+passed, so also after they have failed. By default, a rollback returns only to a release for which it is false.
 
 Two different things are called "kept" here. The state 'kept' means that a run relies on an earlier deployment without
 repeating it, so that its tests are a retest. The column `is_kept` means that the deployment is one of the latest
@@ -21,7 +22,9 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.model import State
 from pistage.core.plans.dependents import all_needs_of, dependents_of
 
-#: The unary `+` keeps SQLite from choosing an index on `state`.
+#: Selects a run's successful or 'kept' deployments that have tests. `IS_BEING_TESTED` is true while a test is still
+#: under way. The last three columns identify the environment. The unary `+` keeps SQLite from choosing an index on
+#: `state`.
 _WITH_TESTS: Final = f"""
 SELECT position, task, tests, state = 'kept', {IS_BEING_TESTED}, project, environment, scope FROM deployment
 WHERE run_id = ? AND tests IS NOT NULL AND +state IN ('succeeded', 'kept') ORDER BY position
@@ -34,7 +37,8 @@ SELECT name, position, needs, instr(spec, '"approval":{'),
 FROM task WHERE run_id = ? AND leg_of IS NULL
 """
 _SET: Final = "UPDATE deployment SET is_untested = ? WHERE run_id = ? AND position = ?"
-#: Marks the latest started deployment of an environment as tested.
+#: Marks the latest started deployment of an environment as tested. `HERE` selects the deployments to the environment
+#: with the project ?1, the name ?2 and the scope ?3. `begun` numbers them in the order of their start.
 _RETESTED: Final = f"""
 UPDATE deployment SET is_untested = 0 WHERE id = (SELECT id FROM deployment WHERE {HERE} ORDER BY begun DESC LIMIT 1)
 """
@@ -101,11 +105,12 @@ def _have_passed(tx: Transaction, key: TaskKey, tests: str, *, is_retest: bool =
     positions = set(tests.split(","))
     needs = {task.name: json.loads(task.needs) for task in tasks}
     states = {task.name: task.state for task in tasks}
-    names = {task.name for task in tasks if str(task.position) in positions}
+    test_names = {task.name for task in tasks if str(task.position) in positions}
     with_approval = {task.name for task in tasks if task.has_approval}
-    gates = set() if is_retest else names & with_approval
-    required_tests = names - gates - dependents_of(gates, needs)
-    # The deployment itself, and the tasks before it, are not part of the verdict.
-    must_pass = all_needs_of(required_tests, needs) - all_needs_of([key.name], needs)
-    has_failed = any(states[name] in {State.FAILED, State.LOST} for name in names)
+    gates = set() if is_retest else test_names & with_approval
+    required_tests = test_names - gates - dependents_of(gates, needs)
+    tests_and_their_needs = all_needs_of(required_tests, needs)
+    deployment_and_its_needs = all_needs_of([key.name], needs)
+    must_pass = tests_and_their_needs - deployment_and_its_needs
+    has_failed = any(states[name] in {State.FAILED, State.LOST} for name in test_names)
     return not has_failed and all(states[name] in {State.SUCCEEDED, State.SKIPPED} for name in must_pass)

@@ -1,4 +1,14 @@
-"""Enforces the limits of concurrency groups when runs are submitted."""
+"""Enforces the limits of concurrency groups when runs are submitted.
+
+A group's `overflow` policy says what happens to a new run if the group is full:
+
+- `queue`: it waits. The scheduler enforces that.
+- `refuse`: its submission fails. See `refuse_if_full`.
+- `cancel-old`: the oldest runs are cancelled. See `cancel_excess`.
+
+A backfill runs a schedule for past dates. A run that arrives during a backfill waits whatever the policy is, and is
+marked with `is_delayed`. See `_queue_behind_backfill`.
+"""
 
 from __future__ import annotations
 
@@ -84,11 +94,13 @@ def cancel_excess(
     `made` holds the concurrency settings of the runs that were just created. `newest` is the name of the newest run,
     for use in the cancellation reason. If that run belongs to a repository, only runs of the Git ref `ref` are counted
     and cancelled, and the new run waits for the runs of other refs. It also waits for the runs in `spared`.
+    A retry passes its `newer_deploying_runs` there, so that it never cancels the deployment of something newer.
 
     Call this function for every new run, because it also marks the runs that have to wait behind a backfill.
     """
-    asking = [one for one in made if one is not None and one.overflow is not Overflow.QUEUE]
-    for concurrency in dict.fromkeys(asking):
+    # Groups with `refuse` are included only so that their runs are marked.
+    cancelling_or_refusing = [one for one in made if one is not None and one.overflow is not Overflow.QUEUE]
+    for concurrency in dict.fromkeys(cancelling_or_refusing):  # without duplicates, in order
         is_behind_backfill = _queue_behind_backfill(tx, project, concurrency)  # also marks the runs that must wait
         if is_behind_backfill or concurrency.overflow is Overflow.REFUSE:
             continue
@@ -103,7 +115,7 @@ def cancel_excess(
 def newer_deploying_runs(tx: Transaction, retry_id: str, retried_id: str) -> set[str]:
     """Return the active runs in a retry's concurrency group that deploy something newer than the retry would."""
     (group,) = tx.db.execute("SELECT concurrency FROM run WHERE id = ?", (retry_id,)).fetchone()
-    if group is None or command_version(tx.db) < versions.HELD_DEPLOYMENTS_SINCE:
+    if group is None or command_version(tx.db) < versions.HELD_DEPLOYMENTS_SINCE:  # older masters spare no run
         return set()
     return {run_id for (run_id,) in tx.db.execute(_DEPLOYING_LATER, (group, retry_id, retried_id))}
 
@@ -118,9 +130,9 @@ def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurren
     run that hangs.
     """
     group = stored_group(project, concurrency)
-    delayed, overlapping = tx.db.execute(_DELAYED, (group,)).fetchone()
+    delayed, waiting_anyway = tx.db.execute(_DELAYED, (group,)).fetchone()
     is_backfill_running = tx.db.execute(_RUNNING_BACKFILL, (group,)).fetchone() is not None
-    has_backlog = delayed > 0 and overlapping < concurrency.limit
+    has_backlog = delayed > 0 and waiting_anyway < concurrency.limit
     is_behind = is_backfill_running or has_backlog
     if is_behind or delayed:  # set the marks, or clear them now that the backlog is over
         tx.db.execute(_MARK, (group, is_behind))

@@ -5,7 +5,11 @@ A part is what one task of one repository deploys. For example, if the tasks `ap
 
 A run of a pipeline file that a user submitted directly has no repository, which is None below. The conditions `NAMED`
 and `HERE` take an `EnvironmentKey` as their parameters: the environment's project, name and scope. The scope is the
-repository that owns the environment, or `SHARED` if the whole project shares it.
+repository that owns the environment, `SHARED` if the whole project shares it, or `SUBMITTED` if no repository has used
+it yet.
+
+A rollback repeats the last good release that differs from the current one. After the releases A, B and C, one rollback
+restores B, and a second restores A. To "retire" an environment is to tear it down, so earlier releases do not count.
 
 A deployment is "protected" if it is from the default branch, or if the environment's rule allows it.
 """
@@ -88,7 +92,7 @@ async def _started_history(snapshot: Snapshot, key: EnvironmentKey) -> Sequence[
     history = await load_history(snapshot, key)
     holder = await snapshot.row(_HOLDER, key)
     if holder is not None:
-        details = await snapshot.of_runs([holder["run_id"]])
+        details = await snapshot.of_runs([holder["run_id"]])  # a snapshot that can read the run even if it is compacted
         if not await details.row(HAS_STARTED, tuple(holder)):
             history = history[1:]
     return since_retirement(history)
@@ -125,7 +129,7 @@ async def _current_tasks(
     """
     latest: dict[tuple[str, str], OrderedDeployment] = {}
     without_rollbacks = [one for one in history if not one.is_rollback]
-    for one in without_rollbacks or history:
+    for one in without_rollbacks or history:  # rollbacks count only if there is nothing else
         latest.setdefault((one.file, one.task), one)
     if len(latest) < 2:
         return list(latest.values())
@@ -139,8 +143,8 @@ async def _current_tasks(
         if run is None:  # it has been deleted
             is_current = has_deployed_last
         else:
-            newest = newest_runs.setdefault(run["git_file"] or run["name"], run)
-            is_current = has_deployed_last or await _still_deploys(snapshot, key, run["name"], one.task, newest)
+            deploying_run = newest_runs.setdefault(run["git_file"] or run["name"], run)
+            is_current = has_deployed_last or await _still_deploys(snapshot, key, run["name"], one.task, deploying_run)
         if is_current:
             current.append(one)
     return current
@@ -149,8 +153,9 @@ async def _current_tasks(
 async def _still_deploys(snapshot: Snapshot, key: EnvironmentKey, pipeline: str, task: str, run: Row) -> bool:
     """Return whether `task` of `pipeline` still exists, and may still deploy to the environment.
 
-    `run` is the newest deploying run of the task's file. The answer comes from the latest run of the same file and ref,
-    or of the same pipeline name if the file was submitted.
+    `run` is the newest run of the task's file that has deployed there. It only supplies the file and the ref. The
+    answer comes from `latest`: the latest run of that file and ref, whether or not it has deployed. For a submitted
+    file, `latest` is found by the pipeline's name. Retries are ignored, because they repeat an old version of the file.
     """
     if run["repository"] is None:
         latest = await snapshot.row(_LATEST_OF_NAME, (key.project, pipeline)) or run
@@ -168,6 +173,6 @@ async def _still_deploys(snapshot: Snapshot, key: EnvironmentKey, pipeline: str,
     if latest["name"] != pipeline or task not in environments:
         return False
     # The parameters of a submitted or manual run may have chosen another environment for that run only.
-    has_parameters = latest["git_event"] in {None, GitEvent.MANUAL}
+    has_parameters = latest["git_event"] in {None, GitEvent.MANUAL}  # a submitted run has no Git event
     has_moved_elsewhere = environments[task] not in {None, key.name}  # None: it had no deployment in that run
     return has_parameters or not has_moved_elsewhere

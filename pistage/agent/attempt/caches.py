@@ -11,10 +11,15 @@ of the attempt, which survives a restart of the agent.
 
 A cache is restored in one of two ways:
 
-- It is copied. `FileTransfers.put` downloads a bundle and writes its files to the paths that `placed` returns. With
-  `is_kept`, a transfer also keeps its data on the agent's disk.
+- It is copied. `FileTransfers.put` downloads a bundle, translates each path with its argument `placed`, and passes the
+  files to `_Places.write`. With `is_kept`, a transfer also keeps its data on the agent's disk.
 - It is mounted, if it is in the workspace and the agent has used it before. The agent unpacks the bundle once, into a
   "tree" in the lower layer of the workspace's overlay. Mounting moves the tree's directories into the workspace.
+
+`StepMounts` is about other mounts: the step's volumes and bind mounts. Their files may be credentials, so a cache
+leaves them out unless its paths name them explicitly.
+
+A cache may contain old test and coverage "reports". They are recorded, so that they do not count as this attempt's.
 
 Paths in the step's file system are written without the leading slash, as in `workspace/node_modules`.
 """
@@ -101,7 +106,7 @@ class StepCaches:
         report: Callable[[AttemptEvent], Awaitable[None]],
         mounted: MountedTrees | None = None,
     ) -> None:
-        self._mounted = mounted or MountedTrees(entry, executor, transfers, None)
+        self._mounted = mounted or MountedTrees(entry, executor, transfers, trees=None)  # never mounts
         self._entry = entry
         # The fields that identify the attempt in each request and event.
         self._about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
@@ -125,10 +130,11 @@ class StepCaches:
             found = await self._find(step.cache, before.files_hash, places)
             if found is not None and (found.is_exact or not step.cache.is_exact_only):
                 with suppress(_OtherPathsError):  # a cache of other paths counts as a miss
-                    stored = await self._restore(step, found.bundle, places)
+                    bundle = await self._restore(step, found.bundle, places)
                     if places.is_in_workspace:
-                        self._mounted.note_cache(step.cache.key, stored)  # so that it is mounted the next time
-                    before = replace(before, stored=stored, is_exact=found.is_exact, seen=places.written)
+                        self._mounted.note_cache(step.cache.key, bundle)  # so that it is mounted the next time
+                    restored_fingerprint = places.written
+                    before = replace(before, stored=bundle, is_exact=found.is_exact, seen=restored_fingerprint)
                     await self._record_restored_reports(step, places.restored)
         except ExecutionError as error:
             self._warnings.add(f"the cache {step.cache.key} was not restored: {error.reason}")
@@ -155,7 +161,10 @@ class StepCaches:
         return [event for event in self._entry.events if isinstance(event, CacheStored)]
 
     async def _restore(self, step: Step, bundle: str, places: _Places) -> StoredBundle:
-        """Mount or copy a cache. Unless this attempt has saved it, its files become older than the attempt."""
+        """Mount or copy a cache, and set `places.written` to the fingerprint of its files.
+
+        Unless this attempt has saved the cache, its files become older than the attempt.
+        """
         if any(saved.bundle == bundle for saved in self._saved()):
             return await self._transfers.put(bundle, places, placed=places.located, is_kept=True)
         # Restored files are dated before the second in which the attempt was accepted. That makes them older than the
@@ -254,7 +263,9 @@ class StepCaches:
         )
         if before.is_exact and stored == before.stored:  # only change times differ, as after a hard link
             return
-        if places.is_in_workspace and not before.is_exact:  # a cache that changes in every run is not worth unpacking
+        # Let the next attempt mount the new cache. If it has changed despite an exact hit, it probably changes in every
+        # run, and is not worth unpacking.
+        if places.is_in_workspace and not before.is_exact:
             self._mounted.note_cache(cache.key, stored)
         await self._report(
             CacheStored(

@@ -6,9 +6,11 @@ decided but not yet committed.
 The module uses these terms:
 
 - A *shape* is a group of tasks with the same project and the same requirements on an agent.
-- A *band* is the unit of fair scheduling: the tasks of one project, user, queue and priority.
+- A *band* is the unit of fair scheduling: the tasks of one project, user, queue and priority. Untrusted runs and
+  backfill runs have their own bands.
 - A *gate* holds the concurrency groups, with their limits, that can keep a task from starting.
 - A *line* is a sorted queue of tasks with the same shape, band and gate. A task's *place* is its sort key there.
+  The verb *to place* is unrelated, and means to assign a task to an agent.
 - A *gang* is a group of tasks that must share an agent. Once that agent is chosen, it is the *pin* of their shape.
 - A *run slot* is a run's share of the limits on concurrent runs. A *parked* run only waits, for example for an
   approval. It keeps its slot in its concurrency group, but not in its queue or project.
@@ -52,8 +54,7 @@ _BEGUN = ConcurrencyGate(is_begun=True)  # the tasks' runs have started, so no l
 class QueuedTask(Mutable, kw_only=False, eq=False):
     """The scheduler's record of a queued task.
 
-    `line` is the internal queue of similar tasks in which the task waits. It is None until the time from which the task
-    may start (`ready_at`).
+    `line` is None until the time from which the task may start (`ready_at`).
     """
 
     task: WaitingTask
@@ -72,7 +73,7 @@ class TentativePlacement(Mutable, kw_only=False):
     """
 
     task: WaitingTask | None
-    held: Reservation
+    held: Reservation  # the resources that the task occupies on its agent
     gang: tuple[str, str] | None  # the run id and the name of the task's gang, if it has one
 
 
@@ -86,8 +87,9 @@ class View:
         self.bands: dict[BandKey, Band] = {}
         self.gates = RunLimits()  # tracks the run slots and task slots in use, and so tells whether a gate is open
         self.held = QuotaBlockedShapes()  # the shapes that their project's quota holds back
-        self.due: dict[Shape, None] = {}  # groups of similar tasks in which a task may be placeable
-        self.joined: list[WaitingLine] = []  # waiting lines that gained tasks since the last pass
+        self.due: dict[Shape, None] = {}  # the shapes in which a task may be placeable, as an ordered set
+        # The scheduling pass, `decide`, reads and resets the next two.
+        self.joined: list[WaitingLine] = []  # lines that have gained tasks, or whose gate has opened
         self.keeping_due = 0  # when to check again for starving tasks that need something kept for them
         self.wants_history: dict[str, None] = {}  # runs in which hints could matter; answer with `remember`
         self._history: dict[str, Sequence[RunHints]] = {}  # by unfinished run
@@ -148,10 +150,7 @@ class View:
         return pairs
 
     def shape_of(self, task: WaitingTask) -> Shape:
-        """Return the group (`Shape`) of tasks that have the same project and agent requirements as `task`.
-
-        The scheduler ranks the suitable agents once for the whole group.
-        """
+        """Return a task's shape. The scheduler ranks the suitable agents once for all tasks of a shape."""
         pin = self.gang_agent(task)
         return self.shapes.of(
             task.demand,
@@ -192,13 +191,15 @@ class View:
                 self._begun.add(run_id)
                 self.gates.parked.pop(run_id, None)
                 self._hold_run_slot(run_id, queue, group, project)
-                if change.is_apart:  # an untrusted or backfill run, which leaves its slot free for ordinary runs
+                if change.is_apart:
+                    # An untrusted or backfill run. The limits of queues and projects do not count it when an ordinary
+                    # run wants to start, so such a run may now find a free slot.
                     self.gates.apart.add(run_id)
                     self._note_free_run_slot(queue, group, project)
             case ch.RunParked(run_id=run_id):
                 self._begun.discard(run_id)
                 self.gates.parked[run_id] = self.gates.begun[run_id]
-                self._release_run_slot(run_id)
+                self._release_run_slot(run_id)  # a run in `gates.parked` keeps the slot in its group
             case ch.RunEnded(run_id=run_id):
                 self._end_run(run_id)
             case ch.AgentChanged():
@@ -233,7 +234,8 @@ class View:
     def advance(self, now: int) -> list[TaskId]:
         """Bring the scheduler's model up to the time `now`, and return the tasks that have timed out in the queue.
 
-        Delayed tasks whose start time (`ready_at`) has come become available for scheduling.
+        Tasks whose start time (`ready_at`) has come enter their lines. Shapes that no agent had capacity for become due
+        again if they may fit now.
         """
         self._now = max(self._now, now)
         while _is_first_due(self._later, now):
@@ -254,7 +256,7 @@ class View:
     def begin_ageing(self, now: int) -> None:
         """Restart at `now` the timers that raise the priority of queued tasks the longer they wait.
 
-        Each group of tasks has such a timer, which measures the time since one of its tasks was assigned to an agent. A
+        Each band has such a timer, which measures the time since one of its tasks was assigned to an agent. A
         newly elected leader restarts the timers because it does not know these times.
         """
         for band in self.bands.values():
@@ -312,9 +314,7 @@ class View:
             self._queue(replace(entry.task, expires_at=self._now + _EXPIRE_AGAIN_MS))
 
     def unblock(self, shape: Shape) -> None:
-        """Make the next scheduling pass try again to find agents for `shape`, a group of tasks with the same
-        requirements.
-        """
+        """Make the next scheduling pass try again to find agents for `shape`."""
         shape.is_blocked = False
         self.due[shape] = None
 
@@ -416,9 +416,9 @@ class View:
         return line
 
     def _note_due_if_open(self, lines: Iterable[WaitingLine]) -> None:
-        """Make the next scheduling pass try to assign the tasks in `lines`, the scheduler's internal queues.
+        """Make the next scheduling pass try to assign the tasks in `lines`.
 
-        A queue is skipped if no agent has capacity for its tasks, or if a limit prevents their runs from starting.
+        A line is skipped if no agent has capacity for its shape (`is_blocked`), or if a limit holds its tasks back.
         """
         for line in lines:
             if not line.shape.is_blocked and self.gates.is_open(line.band, line.gate):
@@ -454,7 +454,7 @@ class View:
             del self._lines_of_task_group[task_group]
 
     def _leave_group(self, line: WaitingLine, group: str) -> None:
-        """Remove `line`, an internal task queue that is now empty, from the waiters of a concurrency group.
+        """Remove a line that is now empty from the waiters of a concurrency group.
 
         Backfill runs may start only when no ordinary run is waiting for the same concurrency group. If `line` held the
         last such ordinary run, the next scheduling pass therefore tries the backfill runs.
@@ -469,9 +469,7 @@ class View:
             del self._lines_of_group[group]
 
     def _requeue(self, entries: Iterable[QueuedTask]) -> None:
-        """Sort queued tasks into the scheduler's internal queues again, because their agent requirements or limits have
-        changed.
-        """
+        """Move ready tasks to their proper lines, after their shape or gate may have changed."""
         for entry in [entry for entry in entries if entry.line is not None]:
             self._leave_line(entry)
             self._enter_line(entry)
@@ -504,6 +502,11 @@ class View:
         self._bands_max = max(_IDLE_BANDS_MAX, 2 * len(self.bands))
 
     def _gate(self, task: WaitingTask) -> ConcurrencyGate:
+        """Return the gate of a task's run. Without any limit on runs, it is irrelevant whether the run has begun.
+
+        The gate thus depends on whether the queue and the project have a limit, but not on its value. Tasks must be
+        requeued when such a limit is added or removed.
+        """
         queue = self.queues.get(task.queue)
         has_quota = self.fleet.project_of(task.project).quota.limits_runs
         has_queue_limit = queue is not None and queue.limit is not None
@@ -591,10 +594,9 @@ class View:
             self._note_due_if_open(self._lines_of_task_group.get(group, ()))
 
     def _move_gang(self, gang: tuple[str, str]) -> None:
-        """Requeue a group of tasks that must share an agent, if a different agent is now chosen for the group.
+        """Move a gang's tasks to other lines if its agent has changed, since that agent is a part of their shape.
 
-        `gang` identifies the group by run ID and name. Requeuing is needed because the scheduler has separate internal
-        queues for each required agent.
+        `gang` is the run id and the gang's name.
         """
         run_id, name = gang
         members = (entry for entry in self._waiting.get(run_id, {}).values() if entry.task.gang == name)
@@ -652,7 +654,7 @@ class View:
 
     def _change_agent(self, change: ch.AgentChanged) -> None:
         before = self.fleet.agents.get(change.info.id)
-        was_pinning = before is not None and before.pins_tasks
+        was_pinning = before is not None and before.pins_tasks  # gangs stay on an agent unless it is down or drained
         self.fleet.change(change)
         if before is None:  # the agent may have been removed and come back while it still had reservations
             tentative = (one.held for one in self._tentative.values())

@@ -4,7 +4,14 @@ In Pistage, a cache is the key `cache` of a script step. A converted cache waits
 gives it to the next script, so it is restored at the place of its action. It is saved after the task, or at the place
 of `actions/cache/save`.
 
-A converter returns the script that replaces its action, or "" if the action needs none.
+A converter returns the script that replaces its action, or "" or None if the action needs none. It works with:
+
+- `step.source(NAME)`, which returns an input as written, and `step.ignore`, which drops inputs. Both mark them as read.
+- `step.scope.template`, which converts `${{ }}` expressions to a Pistage template, or raises NotConvertedError.
+- `step.scope.step`, the Pistage step that is being generated. `step.at` is the GitHub step.
+- `step.say` and `conversion.drop`, which tell the user that something works differently, or was left out.
+- `job.later`, the steps after this one, and `job.earlier`, the jobs that this job needs.
+- `job.restored`, the caches of `actions/cache/restore` by their input `path`.
 
 A job gets a language in one of two ways. For those in `job.toolchains`, it needs the official image, such as `rust`.
 Those in `job.tools` are installed with the task's key `tools`.
@@ -67,7 +74,8 @@ def cache_downloads(step: ActionStep, tool: str, files_input: str = "") -> None:
         return
     paths, default_files = (one.split() for one in _CACHES[tool])
     # All jobs share a cache of downloads, such as `npm`. Compiled files get a key such as `go-test-{{ .matrix.os }}`.
-    of_job = [step.job.name, *(f"{{{{ .matrix.{name} }}}}" for name in step.scope.rows.names[:3])]
+    matrix_variables = step.scope.rows.names[:3]
+    of_job = [step.job.name, *(f"{{{{ .matrix.{name} }}}}" for name in matrix_variables)]
     key = "-".join([tool, *of_job]) if tool in _COMPILED else tool
     if all(one["key"] != key for one in step.job.caches):
         paths = [_MOVED.get(one, one) for one in paths] if "rust" in step.job.toolchains else paths
@@ -78,7 +86,8 @@ def with_caches(job: JobDraft, step: Draft) -> list[Draft]:
     """Give the pending caches to the script `step`, or to new steps before it. A step has only one cache."""
     caches, job.caches = job.caches, []
     for cache in caches:
-        # Save after the task by default. If an `actions/cache/save` follows, `_save` changes this same dict.
+        # A cache's key `step` names the step at which it is saved. Without it, save after the task. If an
+        # `actions/cache/save` follows, `_save` changes this same dict.
         if "step" not in cache:
             cache["save"] = "task"
     # A `when` could skip the restore, and a `workdir` would change the meaning of the cache's relative paths.
@@ -104,6 +113,8 @@ def _cache(step: ActionStep) -> str:
     - Older contents are harmless (`is_safe`).
     - Later steps read the output `cache-hit`, and a hit means the same as on GitHub (`has_same_hits`). The returned
       script then sets that output.
+
+    In both cases, its paths must be supported, the step must be unconditional, and no step may test for 'false'.
     """
     step.ignore("save-always enablecrossosarchive upload-chunk-size")
     key = step.source("key")
@@ -139,8 +150,10 @@ def _cache(step: ActionStep) -> str:
     if not has_same_hits or is_downloads:
         return ""
     # Unlike GitHub, Pistage also saves changes after a hit. A key with the job's name keeps them from other jobs.
+    # `fallback` allows an older cache if the hashed files differ, as `restore-keys` does on GitHub.
     cache |= {"key": f"{step.job.name}-{name}", "fallback": has_restore_keys}
-    step.scope.step["env"] = {"GITHUB_ACTION": step.id}  # lets later steps read this step's outputs
+    # The importer treats a step with this variable as a script, whose outputs later steps can read.
+    step.scope.step["env"] = {"GITHUB_ACTION": step.id}
     return '[ "$PISTAGE_CACHE_HIT" != true ] || echo cache-hit=true >>"$GITHUB_OUTPUT"'
 
 
@@ -189,8 +202,9 @@ def _save(step: ActionStep) -> str:
             step.at, f"{step.name} of {shortened(paths)}: the job has no converted cache with these paths"
         )
         return ""
-    # If the condition has to be tested inside the script, the step succeeds even when it is false, so the cache is
-    # always saved. That is harmless only if the condition merely skips the save after a cache hit.
+    # An `if` that only a shell can evaluate becomes a test inside the step's script (`is_tested_by_script`). The step
+    # then succeeds even when the test is false, so the cache is always saved. That is harmless only if the condition
+    # merely skips the save after a cache hit.
     condition = as_text(step.at.get("if")) if isinstance(step.at, MapNode) else ""
     if step.is_tested_by_script and not _ON_MISS.fullmatch(condition.strip()):
         raise NotConvertedError("only a script can test its condition: give the cache 'step', and that step a 'when'")

@@ -57,7 +57,8 @@ class AgentSession(Mutable, kw_only=False):
     invited: InvitedAgent | None = None  # None if the agent uses the cluster token
     answers: dict[str, asyncio.Future[wire.ImageIds]] = field(default_factory=dict)  # pending responses, by request id
     file_check: JobFileCheck | None = None  # set if the agent does not compare the files of matrix jobs itself
-    without_files: set[str] = field(default_factory=set)  # attempts known to need no `file_check`, until accepted
+    # Newly assigned attempts that have no files to omit. It only saves queries; see `SessionTraffic._with_omissions`.
+    without_files: set[str] = field(default_factory=set)
     pongs: int = 0  # the number of WebSocket pongs received
     pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # set when a pong arrives or the session closes
     config_file: str = ""  # where an operator can change the agent's permissions, if the agent said so
@@ -84,9 +85,18 @@ class AgentSession(Mutable, kw_only=False):
 class SessionTraffic:
     """Reads and writes the messages of one agent session. Reports and logs are acknowledged once they are durable.
 
-    An older agent cannot check whether the files that a task gets from several matrix jobs conflict. Its session has a
-    `file_check`, and the master checks such an assignment before sending it. The assignment waits in the `_deferred`
-    queue, and later messages wait behind it to keep their order. Only answers to the agent overtake it.
+    The session of an older agent has a `file_check`, with which the master makes up for two limitations:
+
+    - The agent cannot check whether the files that a task gets from several matrix jobs conflict. The master checks
+      such an assignment before sending it. The assignment waits in the `_deferred` queue, and later messages wait
+      behind it to keep their order. Only answers to the agent overtake it.
+    - The agent may omit some files, such as links. `_with_omissions` warns of that.
+
+    `last_heard` receives the time of each agent's latest frame. `on_leaving` is called when the agent announces that it
+    is leaving. `own_files` limits an agent that has a join token (`session.invited`) to the files of its own tasks.
+
+    `replica.command_version` is the newest protocol version that all masters support. Each `versions.…_SINCE` is the
+    version that introduced a feature.
     """
 
     def __init__(
@@ -188,8 +198,8 @@ class SessionTraffic:
             message = await self._session.outgoing.get()
             needs_check = False
             if self._session.file_check and isinstance(message, wire.Assign):
-                needs_check = any(one.job for one in message.files)  # some files come from matrix jobs
-                if not _has_files(message):
+                needs_check = any(one.job for one in message.files)  # files from matrix jobs may conflict
+                if not _has_files(message):  # `_with_omissions` will have nothing to report
                     self._session.without_files.add(message.attempt_id)
             is_answer = isinstance(message, wire.HeartbeatAck | wire.Reported | wire.OutputAck | wire.OutputRefused)
             must_keep_order = self._unsent > 0 and not is_answer
@@ -215,7 +225,8 @@ class SessionTraffic:
         if not isinstance(message, wire.Assign) or self._session.file_check is None:
             return message
         if (result := await self._session.file_check.refusal_of(message.files)) is None:
-            # There is no conflict. Clear the fields for the check, which this agent does not do itself.
+            # There is no conflict. Clear the fields that only the check needs: the matrix job that stored the files,
+            # and whether it has the same matrix values as the receiver (`is_counterpart`).
             files = tuple(replace(one, job="", is_counterpart=False) for one in message.files)
             return replace(message, files=files)
         end = Finished(at=wire.now_ms(), attempt_id=message.attempt_id, fence=message.fence, result=result)
@@ -237,7 +248,8 @@ class SessionTraffic:
                 # The check of file ownership replaces an offending event with one that marks its attempt as lost.
                 unchecked = events
                 events = await self._own_files.checked(self._session.invited, unchecked)
-                refused += [event.attempt_id for event in events if event not in unchecked]
+                replacements = [event for event in events if event not in unchecked]
+                refused += [event.attempt_id for event in replacements]
             if events:
                 outcome = await self._replica.propose(RecordEvents(events=events))
                 refused += [str(attempt) for attempt in outcome.value["refused"]]  # type: ignore[attr-defined]
@@ -266,8 +278,8 @@ class SessionTraffic:
         access = self._own_files
         if check is None or access is None or not isinstance(event, Accepted | Finished):
             return event
-        # `without_files` saves the queries below for an attempt's first event, normally `Accepted`. The id is then
-        # dropped. A later `Finished` event needs those queries only if its result is reusable.
+        # This is only a shortcut: the queries below would find nothing for such an attempt. The id is dropped at once,
+        # so that the set does not grow. The attempt's `Finished` event usually takes the next shortcut.
         if event.attempt_id in self._session.without_files:
             self._session.without_files.remove(event.attempt_id)
             return event

@@ -9,7 +9,13 @@ An attempt receives only the secrets that its steps use. `secrets_for` checks, i
 5. An approved task is still as it was approved (`guarded_code`).
 6. Each stored secret exists, and the task meets all its restrictions (docs/reference/secrets.md).
 
-The `refuse_unless_…` functions apply the same rules at other times. Throughout, `row` describes a task and its run,
+Three functions apply the same rules at other times:
+
+- `refuse_unless_grantable`: while a deployment waits for its approval, or for its turn (the environment's "lock").
+- `refuse_unless_for_task`: before a task is assigned to an agent.
+- `refuse_unless_for_attempt`: when a running attempt asks for one more secret, such as the login for an image push.
+
+A "provider token" is a token for the Git provider's API. Throughout, `row` describes a task and its run,
 and `target` is the environment that the task deploys to, if any. `row["spec"]` is the task as JSON, and `row["late"]`
 holds the values of its runtime expressions. A "use" is one step's request for one secret. A "bound" secret is one
 that is restricted to certain repositories, branches, actions or agents, and its `SecretRule` holds the restrictions.
@@ -113,7 +119,8 @@ async def secrets_for(
     stored_uses = [use for use in uses if _is_stored(use, provider_tokens)]
     passwords = _passwords_of(task)
     distinct_names = dict.fromkeys(_stored_names(stored_uses) + passwords)
-    stored = await store.read_all(snapshot, row["project"], distinct_names, row)
+    # A secret can have several values, such as one per environment. The task selects among them.
+    stored = await store.read_all(snapshot, row["project"], distinct_names, task=row)
     # Checked after reading the values, so that no change can slip in between. An environment can request approval too.
     if task.get("approval") or task.get("deploys"):
         await guarded_code.refuse_unless_as_approved(snapshot, row)
@@ -140,8 +147,8 @@ async def secrets_for(
 
 async def refuse_unless_for_attempt(snapshot: Snapshot, attempt: Row, name: str, rule: SecretRule) -> None:
     """Apply the checks of `secrets_for` to a secret that a running attempt requests later, on no action's behalf."""
-    # No step declares this use, so it has no variable. It is marked as exposed, so that it cannot get a secret that is
-    # restricted to an action.
+    # No step declares this use, so it has no variable. `is_exposed` means that the user who started the run could read
+    # the secret. It is set so that this use cannot get a secret that is restricted to an action.
     use = StepSecret(variable="", name=name, is_exposed=True)
     _refuse_if_out_of_time(attempt)
     _refuse_unless_same_repository(attempt)
@@ -279,6 +286,7 @@ def _refuse_if_out_of_time(row: Row) -> None:
 
 
 def _refuse_unless_same_repository(row: Row) -> None:
+    """Check the repository's `standing`: whether its URL still leads to the repository that was added to Pistage."""
     if row["standing"] == RepositoryStanding.REPLACED:
         reason = f"another repository has the address of {row['repository']}, so its runs get no secrets or tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="see pistage repo show")
@@ -338,6 +346,7 @@ async def _refuse_unless_of_environment(
 
 def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
     """Check that the attempt's agent has the labels that the secret requires."""
+    # `row["info"]` is what the agent says about itself. `row["granted"]` has the labels of its join token, if any.
     labels = codec.from_json(AgentInfo, row["info"]).labels
     # An agent reports its own labels, so they prove nothing. If it has joined with a join token, that token must also
     # have granted the label.

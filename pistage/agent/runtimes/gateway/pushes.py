@@ -5,6 +5,8 @@ in the agent that acts as a registry. A tunnel connects the gateway to ports on 
 
 The agent receives what a `build` step pushes, and uploads it with its own registry client once the build has ended. Any
 other push that arrives is redirected to its registry, where the engine uses its own network and login.
+
+The engine has its own loopback, so only the agent can reach a registry such as `localhost:5000` on the agent's machine.
 """
 
 from __future__ import annotations
@@ -57,7 +59,9 @@ class RegistryPushes:
         self._is_trusted = assign.is_trusted
         self._notes = notebook
         self._is_nested = is_nested
-        self._expected: dict[ImageReference, ImageRepository | None] = {}  # None if the engine must push it
+        # The images that running builds will send to the gateway, each with the agent's client for its repository. The
+        # client is None if the agent cannot reach the registry. The gateway then redirects the push.
+        self._expected: dict[ImageReference, ImageRepository | None] = {}
         self._redirected = ""  # the registry of the last redirect
         self._unreachable: dict[str, RegistryError] = {}  # by registry
         #: Why the agent could not push to a registry, for each push that it has left to the engine for that reason.
@@ -71,9 +75,11 @@ class RegistryPushes:
     async def expect(self, options: BuildOptions, direct: Container[str] = ()) -> None:
         """Prepare to receive the images that a build will push. Raises ExecutionError on failure.
 
-        `direct` holds the insecure registries, which the engine contacts without the gateway. The engine pushes by
-        itself to those, unless they are on the agent's loopback, and to a registry inside the attempt. It also does so
-        in an untrusted run, which must stay within its containers' network rules.
+        The agent does not expect an image, and leaves its push to the engine, in three cases:
+
+        - The registry runs inside the attempt.
+        - The registry is one of the insecure ones in `direct`, and is not on the agent's loopback.
+        - The run is untrusted, and so must stay within its containers' network rules.
         """
         for reference in map(parse_reference, options.pushed_names):
             registry = reference.registry
@@ -97,6 +103,8 @@ class RegistryPushes:
     async def substitute(self, options: BuildOptions, documents: Mapping[str, bytes]) -> bool:
         """Make `upload` push another image with the same layers under a build's tags.
 
+        This lets an unchanged image keep the digest of an earlier build.
+
         `documents` are the other image's index, manifests and configurations, by digest. The first is the top-level
         document, to which the tags will point. Return False, and change nothing, if the gateway has not received one of
         the tags because the engine pushed that tag directly.
@@ -117,6 +125,8 @@ class RegistryPushes:
             try:
                 await self._registries.destination(reference, auth).push(self.blobs, digest, [reference.tag])
             except (RegistryError, OSError) as error:
+                # An error has a `status` if the registry has answered. A rejection is an ordinary failure of the task.
+                # All other errors get the class `pull`, which also stands for registry trouble during a push.
                 is_rejected = isinstance(error, RegistryError) and error.status and not error.is_outage
                 reason = f"image {name} could not be pushed: {mask_password(str(error), auth)}"
                 raise ExecutionError(FailureClass.FAILURE if is_rejected else FailureClass.PULL, reason) from None
@@ -137,7 +147,7 @@ class RegistryPushes:
 
         HEAD asks whether the registry has a blob already, POST starts an upload, and PUT sends a blob or a manifest.
         """
-        if request.method == "GET":  # BuildKit's cache import tries this host too, and then the mirror
+        if request.method == "GET":  # BuildKit's cache import tries the push host too, and moves on after a 404
             return web.Response(status=404)
         registry, path = self._registry_and_path_of(request)
         route = _ROUTE.fullmatch(path)
@@ -158,7 +168,7 @@ class RegistryPushes:
         if is_tag and tagged not in self._expected:
             raise RegistryError(f"a `build` step is pushing to {place}: push {tagged} after that step")
         digest = await self.blobs.store(partial(copy_body, request))
-        if tagged in self._expected:
+        if tagged in self._expected:  # the tag's manifest has arrived, so `upload` has an image to push
             self._notes.write(_key_of(tagged), digest)
         return web.Response(status=201, headers={"Docker-Content-Digest": digest})
 
@@ -195,7 +205,7 @@ class RegistryPushes:
         self._unreachable.pop(registry, None)
         try:
             async with asyncio.timeout(_ANSWER_S):
-                await repository.fetch_size(digest_of(b""))  # any HTTP status counts as an answer
+                await repository.fetch_size(digest_of(b""))  # an arbitrary blob: any HTTP status counts as an answer
         except TimeoutError:  # any `pause_s`, the delay before a retry, marks the error as a temporary outage
             self._unreachable[registry] = RegistryError(f"{registry} did not answer in time", pause_s=0)
         except RegistryError as error:

@@ -6,7 +6,11 @@ and for termination, such as `ErrImagePull`. Each is empty if it does not apply.
 
 In the `AgentNamespace`, `pending` is a semaphore that limits the number of pods that are not running yet. `admission`
 creates pods, and caches the values that admission control fills in, such as user ids. `anchor.owner` is the Kubernetes
-Job that owns the objects which the agent creates.
+Job that owns the objects which the agent creates. `watch.follow` returns an object with a pod's latest `state`, which
+is None until the pod exists. `begin` runs a coroutine in the background.
+
+A "login" is a registry credential, which the kubelet gets in an image pull Secret. A `KubernetesGoneError` is any
+temporary failure, and is retried. So is a `KubernetesError` with `is_passing`, which also means temporary.
 """
 
 from __future__ import annotations
@@ -41,7 +45,8 @@ _RETRY_MIN_S: Final = 0.5
 _RETRY_MAX_S: Final = 15.0
 _EVENTS_MIN_S: Final = 5.0  # most pods are running by then, so their events are never fetched
 _EVENTS_MAX_S: Final = 60.0
-_REASONS_OFTEN: Final = 10  # After this many reports, send one per `_EVENTS_MAX_S`, because each is a Raft log entry.
+#: After this many reports, send only one per `_EVENTS_MAX_S`, because each is a Raft log entry.
+_UNTHROTTLED_REPORTS_MAX: Final = 10
 _NOT_PULLED: Final = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"})
 _THROTTLED: Final = "pull QPS exceeded"
 _NOT_STARTED: Final = frozenset({"CreateContainerError", "RunContainerError"})
@@ -94,10 +99,13 @@ class PodPlacement:
     ) -> PodState:
         """Create the attempt's pod, wait until all its containers run, and return the pod's state.
 
-        Raise `ExecutionError` if the containers will never run. During the wait, the callback `tell` receives problems
-        that block the pod, so that the task can be moved to another agent. The callback `tell_progress` receives
-        ordinary progress messages. The optional `task` replaces the assigned task as the definition of the pod.
-        `timed` measures the kubelet's image pulls.
+        Raise `ExecutionError` if the containers will never run.
+
+        - `tell` reports problems that block the pod to the masters, which may then move the task to another agent. If
+          it is None, nothing is reported, not even progress.
+        - `tell_progress` reports ordinary progress, and defaults to `tell`.
+        - `task`, if given, replaces the assigned task as the definition of the pod.
+        - `timed` measures the kubelet's image pulls.
         """
         self._assign = replace(self._assign, task=task or self._assign.task)
         self._tell = tell
@@ -121,7 +129,7 @@ class PodPlacement:
     async def _report_waiting(self, reason: str, *, is_stuck: bool = True) -> None:
         """Report a new reason for the wait, at a limited rate. `is_stuck` marks a problem, as opposed to progress."""
         now = asyncio.get_running_loop().time()
-        is_within_rate = self._report_count < _REASONS_OFTEN or now - self._last_reported_at > _EVENTS_MAX_S
+        is_within_rate = self._report_count < _UNTHROTTLED_REPORTS_MAX or now - self._last_reported_at > _EVENTS_MAX_S
         is_due = is_within_rate or is_stuck != self._is_stuck  # getting stuck or unstuck is always reported
         tell = self._tell if is_stuck else self._tell_progress
         if tell is not None and reason != self._last_reason and is_due:
@@ -137,7 +145,9 @@ class PodPlacement:
         for container in self._containers:
             auth = await self._logins.login_for(container.image, container.auth)
             scope = registry_of(container.image)
-            if built_digest(container.image):  # the kubelet uses a login only for the images below its path
+            if built_digest(container.image):
+                # Another task has built this image, and it is pulled from the agent's "scratch" registry for such
+                # images. Limit the login to that repository: the kubelet uses it only for the images below its path.
                 scope = scratch_repository(self._namespace.settings, container.image)
             if auth is not None and (scope, auth) not in self._auths:
                 self._auths.append((scope, auth))
@@ -204,8 +214,9 @@ class PodPlacement:
         Existence is checked first, because a full quota rejects a creation before Kubernetes notices the duplicate
         name.
         """
-        known = self._namespace.claims.setdefault(self._assign.run_id, {})  # name -> whether its creation is confirmed
-        was_made = known.setdefault(name, False)
+        # The run's claims that may exist, each with whether its creation is confirmed.
+        run_claims = self._namespace.claims.setdefault(self._assign.run_id, {})
+        was_made = run_claims.setdefault(name, False)
         found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
         if not found or "deletionTimestamp" in found[0]["metadata"]:
             # An older master does not send `used_volumes`, so only the agent's own record shows that a claim was lost.
@@ -216,7 +227,7 @@ class PodPlacement:
             if found:
                 raise KubernetesError(HTTPStatus.CONFLICT, f"an earlier claim {name} {_BEING_REMOVED}")
             await self._api.create(specs.CLAIMS, specs.claim_of(name, self._assign, owner, self._namespace.settings))
-        known[name] = True
+        run_claims[name] = True
 
     def _login_names(self, count: int) -> Sequence[str]:
         return [f"{self._name}-{at}" for at in range(count)]
@@ -273,7 +284,8 @@ class PodPlacement:
 
     def _raise_if_overdue(self, state: PodState, *, waited_s: float, timeout_s: float) -> None:
         """Raise `ExecutionError` if a pod that got its node `waited_s` ago has taken too long to start."""
-        if not state.containers and waited_s > self._namespace.settings.kubernetes_lease:
+        is_node_silent = not state.containers  # its kubelet has not reported on any container yet
+        if is_node_silent and waited_s > self._namespace.settings.kubernetes_lease:
             raise ExecutionError(FailureClass.LOST, f"the node {state.node} has not started its pod")
         if waited_s > timeout_s:
             reason = f"its pod did not start within the pull_timeout of {timeout_s:g} s: {self._last_reason}"

@@ -1,7 +1,18 @@
 """Creates, configures, freezes and deletes deployment environments.
 
-An environment's rule says which repositories and refs may deploy to it. Its scope is the name of the repository that
-owns it, `SHARED` if the whole project shares it, or `SUBMITTED` if no repository has used it yet.
+An environment's rule says which repositories and refs may deploy to it. A rule without repositories counts as no rule.
+Its scope is the name of the repository that owns it, or `SHARED` if the whole project shares it. The scope is
+`SUBMITTED` if no repository has used it yet, but at most pipeline files that were submitted directly.
+
+A pause holds an environment's deployments back. It has one of four causes:
+
+- An admin has frozen the environment.
+- A rollback has happened, which the next automatic deployment must not undo.
+- A deployment's attempt was lost, and may still be changing the environment.
+- The cluster was restored from a backup, which may not know what is deployed. The column `is_known` is then 0.
+
+A deployment is first 'planned', then in one of the states `WAITING`, and then 'running'. Its "tests" are later tasks of
+its run that check what it has deployed. They keep the environment locked while `IS_BEING_TESTED` is true.
 
 In the queries, ?1 to ?3 are the project, name and scope of an `EnvironmentKey`. The condition `NAMED` selects the
 `environment` row of that key, and `HERE` selects its `deployment` rows. An environment's `fence` is the Raft log index
@@ -31,10 +42,12 @@ HAS_NO_RUN: Final = "NOT EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run
 #: SQL expression: whether a freeze, a rollback or a lost deployment has paused an `environment`.
 #: Each of the three columns is empty unless its kind of pause applies, so the expression tests their concatenation.
 IS_PAUSED: Final = "freeze_reason || rollback_run || lost_run != ''"
+# A new environment has the fence 0 and an empty rule. The parameters are its key, `is_known` and `created_index`.
 _CREATE: Final = """
 INSERT INTO environment (project, name, scope, fence, is_known, rule, created_index) VALUES (?, ?, ?, 0, ?, '{}', ?)
 """
-# Selects the protected environments of the project ?1 that a task in the scope ?3 could deploy to. ?2 is not used.
+# Selects the protected environments of the project ?1 that a task could deploy to. ?2 is not used. ?3 is the task's
+# scope, meaning that of the environment which the task would create.
 # - The task can reach an environment of its own scope, and a shared environment. It can also reach an environment if
 #   the task's scope or the environment's scope is `SUBMITTED`.
 # - An environment is protected if its rule lists repositories, or if it is paused.
@@ -58,6 +71,7 @@ def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
         if (row := tx.db.execute(_REPOSITORY, (command.project, name)).fetchone()) is None:
             raise PistageError(Code.NOT_FOUND, f"no repository {name!r}", hint="pistage repo ls lists them")
         ids.append(row[0])
+    # If the rule is empty, `command.repository` says which repository's environment is meant. It may be "".
     owners = sorted({*rule.repositories, command.repository} - {""})
     # This finds the environment to configure. It may change its scope: a rule for several repositories makes it shared.
     key = environment_scopes.prepare_for_rule(tx, command.project, command.name, owners, is_shared=command.is_shared)
@@ -66,21 +80,26 @@ def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
     stored, created_index = tx.db.execute(f"SELECT rule, created_index FROM environment WHERE {NAMED}", key).fetchone()
     old = codec.from_json(EnvironmentRule, stored)  # masters of different releases have stored different defaults
     must_not_replace = begin_creation(tx, command.create_key)  # true for a create-only request, unless it is a retry
-    if must_not_replace and old.repositories:
+    had_rule = bool(old.repositories)
+    if must_not_replace and had_rule:
         raise already_exists("rule of the environment", command.name)
+    # With `owns_subject`, the identity tokens of the environment's deployments name it in their subject.
     owns_subject = bool(ids) and not _keeps_legacy_subject(created_index, old, rule)
     rule_json = codec.to_json(EnvironmentRule, replace(rule, repository_ids=tuple(ids), owns_subject=owns_subject))
     tx.db.execute(f"UPDATE environment SET rule = ?4, fence = ?5 WHERE {NAMED}", (*key, rule_json, tx.index))
     # Deployments that have not started may now belong to an environment with the same name in another scope.
     environment_scopes.reassign_all(tx, key.project, key.name)
     _decide_again(tx, key)
-    if _has_master_without_pauses(tx):
+    if _has_older_master(tx):
         return {}
     return {"replaced": codec.to_json(EnvironmentRule, old)}
 
 
-def _has_master_without_pauses(tx: Transaction) -> bool:
-    """Return whether some master runs a release that cannot pause environments. All masters must then act like it."""
+def _has_older_master(tx: Transaction) -> bool:
+    """Return whether some master runs a release from before pauses were introduced.
+
+    Such a master neither returns the replaced rule nor rejects misspellings. All masters must then act like it.
+    """
     return not environment_scopes.has_pauses(tx.db)
 
 
@@ -91,7 +110,8 @@ def _keeps_legacy_subject(created_index: int, old: EnvironmentRule, new: Environ
     older release created therefore keeps the subject until its rule gets approvers. It never returns to it afterwards.
     """
     is_from_older_release = created_index == 0
-    return is_from_older_release and not new.approved_by and not old.owns_subject
+    needs_new_subject = bool(new.approved_by) or old.owns_subject
+    return is_from_older_release and not needs_new_subject
 
 
 def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:
@@ -105,7 +125,7 @@ def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:
 
 
 def _decide_again(tx: Transaction, key: EnvironmentKey) -> None:
-    """Make the leader reconsider the deployments that wait for an environment."""
+    """Make the leader reconsider the deployments that wait for an environment. It looks at those with `is_stale`."""
     sql = f"UPDATE deployment SET is_stale = 1 WHERE project = ? AND environment = ? AND state IN {WAITING}"
     tx.db.execute(sql, (key.project, key.name))  # in all scopes, because `reassign_all` may have moved some
     tx.has_due_tasks = True
@@ -119,7 +139,7 @@ def misspelling(tx: Transaction, key: EnvironmentKey) -> Reason | None:
     is_new = tx.db.execute(f"SELECT 1 FROM environment WHERE {NAMED}", key).fetchone() is None
     if not is_new:
         return None
-    if _has_master_without_pauses(tx):
+    if _has_older_master(tx):
         return None
     for (name,) in tx.db.execute(_PROTECTED, key).fetchall():
         if _letters(name) == _letters(key.name):
@@ -137,9 +157,9 @@ def create(tx: Transaction, key: EnvironmentKey) -> str:
         (count,) = tx.db.execute("SELECT COUNT(*) FROM environment WHERE project = ?", (key.project,)).fetchone()
         if count >= limits.ENVIRONMENTS_MAX:
             return f"the project has {count:,} environments, which is the limit: remove some by pistage environment rm"
-        # After a restore, the environment may have had deployments that the backup does not know.
+        # After a restore, the environment starts out paused. It may have had deployments that the backup does not know.
         is_known = meta.get(tx.db, meta.WAS_RESTORED) is None
-        # While the cluster has a master of an older release, the index is 0. See `_keeps_legacy_subject`.
+        # `is_scoped` means that all masters support scopes. Until then the index is 0; see `_keeps_legacy_subject`.
         created_index = tx.index if environment_scopes.is_scoped(tx.db) else 0
         tx.db.execute(_CREATE, (*key, is_known, created_index))
     return ""
@@ -157,6 +177,7 @@ def delete(tx: Transaction, command: c.DeleteEnvironment) -> None:
         raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")
     tx.db.execute(f"DELETE FROM environment WHERE {NAMED}", key)
     tx.db.execute(f"DELETE FROM deployment WHERE {HERE} AND {HAS_NO_RUN}", key)
-    # The state 'skipped' hides a deployment from the history.
+    # The state 'skipped' hides a deployment from the history. It also loses its sequence number there (`begun`), its
+    # exemption from retention (`is_kept`), and its tests. A 'planned' deployment is still to come, and is left alone.
     forget = "UPDATE deployment SET state = 'skipped', begun = NULL, is_kept = 0, tests = NULL"
     tx.db.execute(f"{forget} WHERE {HERE} AND state != 'planned'", key)

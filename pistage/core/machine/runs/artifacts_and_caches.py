@@ -1,7 +1,13 @@
 """Stores the metadata of run artifacts and pipeline caches. Their contents are in files on the masters.
 
-A "bundle" is the name under which the masters store those contents. Each bundle that gains or loses a reference here is
-appended to `tx.bundles`. The table `head` has a row for each branch, tag and pull request of a repository.
+A "bundle" is the name under which the masters store those contents. A bundle that is stored or removed here is appended
+to `tx.bundles`, so that each master can update its index of the files in use. The table `head` has a row for each
+branch, tag and pull request of a repository.
+
+An artifact's `keep` period is `keep_ms`, and ends at `kept_until`. Without one, it is deleted with its run's logs.
+`ARTIFACT_TASK` is the SQL for the name of the task that stored it.
+
+A cache's owner (`CacheOwner`) is the project, pipeline, ref and trust level whose tasks share it.
 
 A task's result can only be reused while its artifacts exist. After a deletion, `task_results.forget_incomplete`
 therefore stops later runs from reusing it.
@@ -36,8 +42,10 @@ INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, a
 SELECT ?1, position, name, attempt_id, bundle, files, size, at, kept_until, {ARTIFACT_TASK} FROM artifact
 WHERE run_id = ?2 AND {IS_CHECKOUT} AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND is_rollback)
 """
-# The parameters are the name, bundle, files, size, at, kept_until, keep_ms and attempt id. `keep_ms` is stored only
-# for a task with `reuse`, because each reuse restarts that period.
+# Inserts or replaces an artifact of the task that an attempt belongs to. The parameters, in order:
+# - The first six fill the columns name, bundle, files, size, at and kept_until.
+# - The one in `IIF` is `keep_ms`. It is stored only for a task with `reuse`, because each reuse restarts that period.
+# - The one in `WHERE` is the attempt's id. That attempt supplies run_id, position and attempt_id.
 _PUT_ARTIFACT: Final = """
 INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, keep_ms)
 SELECT run_id, position, ?, id, ?, ?, ?, ?, ?, IIF(reuse_state IS NULL, NULL, ?)
@@ -46,6 +54,7 @@ ON CONFLICT (run_id, position, name) DO UPDATE
 SET attempt_id = excluded.attempt_id, bundle = excluded.bundle, files = excluded.files, size = excluded.size,
     at = excluded.at, kept_until = excluded.kept_until
 """
+# The artifact that a new upload would replace. The parameters are the uploading attempt's id and the artifact's name.
 _REPLACED_ARTIFACT: Final = """
 SELECT size, bundle FROM artifact
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND name = ?
@@ -70,7 +79,7 @@ _CACHE: Final = f"WHERE ({CACHE_KEY}) = (?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _IS_MANUAL: Final = "SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'"
 _MARK_HEAD: Final = "UPDATE head SET may_have_caches = 1 WHERE repository_id = ? AND ref = ?"
 # Makes agents discard their own copies of the build layers of a ref.
-_DISCARD_DATA_ROOTS: Final = "UPDATE head SET layers_removed_at = ? WHERE repository_id = ? AND ref = ?"
+_DISCARD_AGENT_LAYERS: Final = "UPDATE head SET layers_removed_at = ? WHERE repository_id = ? AND ref = ?"
 # Selects a row if the owner of a cache still exists. ?1 is the repository's id, and ?2 is the ref. The caches of
 # `pistage run --remote` have the ref ''. For those, the second SELECT requires only that the repository exists.
 _STILL_EXISTS: Final = """
@@ -103,7 +112,7 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
 
 
 def copy_checkouts(tx: Transaction, command: c.RetryRun) -> None:
-    """Give a rollback the stored checkouts of the run that it repeats, since it replaces that run as the release."""
+    """Give a rollback the stored checkouts of the run that it repeats, so that it can be rolled back to in turn."""
     if command_version(tx.db) >= versions.STORED_CHECKOUTS_SINCE:
         tx.db.execute(_COPY_CHECKOUTS, (command.run_id, command.retry_of))
 
@@ -111,8 +120,9 @@ def copy_checkouts(tx: Transaction, command: c.RetryRun) -> None:
 def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
     """Record a cache that a task has uploaded, so that later runs can restore the cache.
 
-    Nothing is recorded if the run was started manually, if a user opened a debug shell in the run, or if the run's Git
-    ref or repository was deleted.
+    Nothing is recorded if a user may have influenced the cache without a commit: by opening a debug shell, which
+    `load_mark` reports, or by choosing the inputs of a run with the Git event 'manual'. Nor is anything recorded if the
+    run's Git ref or repository was deleted.
     """
     if load_mark(tx.db, run_id) is not None or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():
         return
@@ -122,8 +132,8 @@ def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
     cache_key = (*astuple(owner), event.key, event.files_hash)
     replaced_bytes = _release(tx, tx.db.execute(f"SELECT size, bundle FROM cache {_CACHE}", cache_key))
     tx.db.execute(_PUT_CACHE, (*cache_key, run_id, event.bundle, event.files, event.size, tx.at, tx.at))
-    # Record that the ref has caches, because a cache can influence a task result that later runs reuse. A cache of
-    # build layers is exempt. It can only influence an image's digest, which already decides whether a result is reused.
+    # Tell `task_results` that the ref has caches, because a cache can influence a result that later runs reuse. Build
+    # layers are exempt. They can only influence an image's digest, which already decides whether a result is reused.
     if not _is_layers(tx, event.files_hash):
         tx.db.execute(_MARK_HEAD, (owner.repository_id, owner.git_ref))
     tx.bundles.append(event.bundle)
@@ -180,12 +190,12 @@ def _remove_artifacts(tx: Transaction, command: c.RemoveArtifacts) -> dict[str, 
 
 
 def _is_checkout(tx: Transaction, name: str) -> bool:
-    """Return whether an artifact is a stored checkout. Until all masters know those, it is an ordinary artifact."""
+    """Return whether an artifact is a stored checkout. Always False while some master is too old to support that."""
     return name.startswith(STORED_CHECKOUT) and command_version(tx.db) >= versions.STORED_CHECKOUTS_SINCE
 
 
 def _is_layers(tx: Transaction, files_hash: str) -> bool:
-    """Return whether a cache holds a build's layers. Until all masters know those, it is an ordinary cache."""
+    """Return whether a cache holds a build's layers. Always False while some master is too old to support that."""
     return files_hash.startswith(LAYERS_KEY) and command_version(tx.db) >= versions.STORED_IMAGES_SINCE
 
 
@@ -198,7 +208,7 @@ def _remove_caches(tx: Transaction, command: c.RemoveCaches) -> dict[str, object
         deleted = tx.db.execute(f"DELETE FROM cache {_CACHE} RETURNING size, bundle", _cache_key(key)).fetchall()
         removed += len(deleted)
         if _is_layers(tx, key.files_hash):
-            tx.db.execute(_DISCARD_DATA_ROOTS, (tx.at, key.repository_id, key.git_ref))
+            tx.db.execute(_DISCARD_AGENT_LAYERS, (tx.at, key.repository_id, key.git_ref))
         freed_bytes = _release(tx, deleted)
         stored_bytes.count(tx, key.project, -freed_bytes, is_untrusted=key.is_untrusted)
     return {"removed": removed}

@@ -6,7 +6,17 @@ token which shows that the attempt is still current.
 
 An agent that used a join token has limited access, which `own_files` checks and grants. `request[AGENT]` is set only
 for such an agent, and holds its id. `invited_in(request)` is the same test, but returns the id with the agent's
-credential.
+credential. Such an agent can download a bundle only after `own_files.let_read` has allowed that.
+
+`file_queries.storing_attempt` authorizes both reads and writes: it raises unless the attempt is running on the agent.
+`blocks.slots` and `blocks.peer_slots` limit the number of concurrent transfers.
+
+Besides the caches of steps, there are caches of a task's installed `tools` and of a build's image layers. A cache is
+looked up by its `files_hash`, which for layers is "SCOPE:STEP". Builds have the same scope only if their secrets have
+the same values, because layers can contain secrets.
+
+`task.renews_layers` is the option `--fresh`, and covers both tools and layers. With `task.keeps_cached_tools`, a task
+may neither store nor remove a cache of tools. A manual run, whose inputs a user chooses, never stores any cache.
 """
 
 from __future__ import annotations
@@ -123,7 +133,7 @@ class AgentFileHandlers(Mutable, kw_only=False):
             is_manual = is_tools and await file_queries.is_manual(snapshot, attempt.run_id)
         if agent_id is not None:
             await self.own_files.refuse_foreign_cache(wanted.attempt_id, wanted.key)
-        wants_fresh_tools = task is not None and task.renews_layers  # `--fresh`
+        wants_fresh_tools = task is not None and task.renews_layers  # `task` is loaded only for a cache of tools
         if wants_fresh_tools and found is not None and found["run_id"] != attempt.run_id:
             # The task must not restore the tools that another run cached. A manual run cannot store a replacement, so
             # it removes the old cache, and later runs get fresh tools too.
@@ -165,8 +175,8 @@ class AgentFileHandlers(Mutable, kw_only=False):
             files_hash = f"{scope}:{wanted.build}"
             found = await image_queries.layers(snapshot, attempt, f"{scope}:", files_hash)
         if task.renews_layers:
-            # With `--fresh`, the build starts without layers. A manual run cannot store a replacement, so the layers
-            # that other runs cached for this ref are removed, and later runs build fresh ones too.
+            # With `--fresh`, the build starts without layers. The layers that other runs cached for this ref are always
+            # removed. Later runs thus get fresh ones even if this run is manual, and stores no replacement.
             old = [one for one in found if one["git_ref"] == attempt.git_ref and one["run_id"] != attempt.run_id]
             await self._remove_caches(old)
         elif found:
@@ -175,6 +185,7 @@ class AgentFileHandlers(Mutable, kw_only=False):
             bundle = best["bundle"]
             if AGENT in request:
                 await self.own_files.let_read(wanted.attempt_id, bundle)
+        # The scope serves the agent as a digest of the secrets that is safe to store.
         answer = FoundLayers(bundle=bundle, files_hash=files_hash, secrets=scope)
         return web.Response(body=pack_fields(answer), content_type=_PACKED)
 
@@ -225,6 +236,7 @@ class PeerBlockHandlers(Mutable, kw_only=False):
             return await _send(request, data)
 
     def _refuse_foreign(self, request: web.Request) -> None:
+        """Reject a request from a master of another cluster. `group` is the id of the sender's Raft group."""
         if request.query.get("group") != self.replica.identity.group_id:
             raise PistageError(Code.CONFLICT, "this master belongs to another cluster")
 

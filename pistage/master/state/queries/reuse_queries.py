@@ -10,6 +10,23 @@ clone of a connected repository. `CROSS JOIN` and `INDEXED BY` only fix SQLite's
 A run reads the results of its *home* repository and pipeline. These are its own, except for a remote run: the home of
 `remote/shop/CI` is the pipeline `shop/CI`. After a hit, a task's `kept_from` and `kept_position` identify the source
 run and its task.
+
+A task is identified by its `run_id` and `position`. Three tables describe it further:
+
+- `task_key` has its reuse `key`, the log index at which the hit or miss was `decided`, and the `reason` for a miss.
+- `task_result` has its success, which is reusable `until` a time. `file` is the pipeline's name. Rows with an empty
+  `key` belong to another feature, the `paths` filters.
+- `task_values` has the values of its runtime expressions (`late`) and of its `matrix` variables.
+
+The queries use these imported fragments:
+
+- `SPEC`: the task's plan as JSON. A matrix job without its own uses that of its matrix.
+- `IS_READABLE`: the reader may reuse `result`. Mainly, the source is an older run of the same project and repository,
+  had no debug shell, and the result is for the reader's ref or the default branch.
+- `REUSABLE`: selects the unexpired, readable results with a given key, newest first.
+- `IF_MERGED_RESULTS`: the FROM and WHERE clauses for the results that are reusable once their pull request is merged.
+- `IS_TEST`: `task` is one of the tasks that follow `deployment` in the same run and check what it has deployed.
+- `values_for_task`: joins each requested name (`asked.value`) with the row of `secret` that applies to a task.
 """
 
 from __future__ import annotations
@@ -48,8 +65,11 @@ IS_HELD: Final = """
 _DUE_RUNS: Final = f"""
 SELECT id, {IS_HELD} FROM run WHERE id IN (SELECT run_id FROM task INDEXED BY task_key_due WHERE {_IS_DUE}) ORDER BY id
 """
-# `pass_name` is the name under which the task's successes are recorded; see `REUSE_NAME`. `planned` is the task itself
-# or, for a matrix job, its matrix task, whose position is `leg_of`. `is_test` is true if the task tests a deployment.
+# The due tasks of a run. The parameters are the run's id and the number of rows.
+# - `demand` holds the task's requirements on an agent.
+# - `pass_name` is the name under which the task's successes are recorded. The jobs of a matrix share the name of the
+#   matrix, unless their `reuse.paths` differ.
+# - `planned`, which `REUSE_NAME` reads, is the task itself or, for a matrix job, its matrix task at position `leg_of`.
 _DUE_TASKS: Final = f"""
 SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix,
   (SELECT {REUSE_NAME} FROM task AS planned WHERE planned.run_id = task.run_id
@@ -71,6 +91,7 @@ SELECT id, project, name, plan, is_untrusted, {home_repository_sql()} AS reposit
   git_event IN ('push', 'tag', 'pull_request') AS is_pushed
 FROM run WHERE id = ?
 """
+# The distinct `reuse.paths` lists of a run's unfinished tasks. A matrix counts once, and its jobs are left out.
 _PATTERNS: Final = """
 SELECT DISTINCT json_extract(spec, '$.reuse.paths') FROM task
 WHERE run_id = ? AND leg_of IS NULL AND reuse_state IS NOT NULL AND finished_at IS NULL
@@ -94,8 +115,9 @@ _IF_MERGED: Final = f"""
 SELECT result.run_id, result.position, source.name || '#' || source.number, source.git_ref, source.git_commit
 {IF_MERGED_RESULTS} ORDER BY result.until DESC, result.ref LIMIT 20
 """
-# Describes the task that `_LAST_MISS` found. `is_debugged` is true if somebody had a debug shell in the run, or if the
-# task was paused on a failure. `until` is when its stored result expires, or NULL if it has none.
+# Describes how a task ended, given its run id and position. `is_debugged` is true if somebody had a debug shell in the
+# run, or if the task was paused on a failure (a `hold`, which is unrelated to `IS_HELD`). `until` is when its stored
+# result expires, or NULL if it has none.
 _LAST_WITH_KEY: Final = f"""
 SELECT run.id AS run_id, {HAS_FAILED_STEP} AS has_failed_step,
   EXISTS (SELECT 1 FROM attempt WHERE (attempt.run_id, attempt.position) = (task.run_id, task.position)
@@ -124,6 +146,7 @@ WHERE reader.id = ?1 AND result.file = {home_pipeline_sql("reader")} AND result.
 AND {IS_READABLE}
 ORDER BY result.until DESC LIMIT 1
 """
+# The hit or miss of each task in a run.
 _OF_RUN: Final = f"""
 SELECT position, reuse_state, task_key.reason, {SAVED_MS} AS saved_ms
 FROM task_key JOIN task USING (run_id, position) WHERE run_id = ?
@@ -152,7 +175,7 @@ async def first_run_id(snapshot: Snapshot, run_id: str) -> str:
 
 
 async def repository_id_of(snapshot: Snapshot, run_id: str) -> str | None:
-    """Return the id of a run's repository, or None if it has none or the run was deleted."""
+    """Return the id of a run's home repository, or None if it has none or the run was deleted."""
     found: str | None = await snapshot.value(f"SELECT {home_repository_sql()} FROM run WHERE id = ?", (run_id,))
     return found
 
@@ -183,14 +206,14 @@ async def patterns_of(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> li
 
 
 async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict[int, CacheOwner]:
-    """Return the cache scope of each task in `due`, which limits whose results the task may reuse.
+    """Return the `CacheOwner` of each task in `due`, keyed by task position.
 
-    The result is keyed by task position. Result reuse has the same scope as caches, because a cache can influence a
-    task's result.
+    Tasks with the same owner share their caches. The owner also limits whose results a task may reuse, because a cache
+    can influence a task's result.
     """
     [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
-    # `cache_owner` computes a scope from a row of `OWNER_OF_TASK`. The rows of these tasks differ only in the spec,
-    # because a task with `reuse` has no approval. So one query is enough: put each task's spec into the first row.
+    # Only two columns of `OWNER_OF_TASK` depend on the task rather than its run: the spec and the approver. A task with
+    # `reuse` has no approver. So one query is enough: put each task's spec into the row of the first task.
     spec_column = 5  # the index of the task's spec in a row of `OWNER_OF_TASK`
     before_spec = row[:spec_column]
     after_spec = row[spec_column + 1 :]

@@ -15,15 +15,18 @@ Some queries rely on the alphabetical order of these values, which is the order 
 'unprotected'. The row's `trusted_until` is the time up to which arriving commits are known to belong to the original
 branch, or 0 if none are.
 
-The table `suspension` has the suspensions of single secrets, which earlier command versions recorded instead.
+A renewed row may have a log index appended to its cause, as in 'unprotected 4711'.
+
+The table `suspension` has the suspensions of single secrets, which older releases recorded instead.
 
 The queries use these fragments from `core.machine.suspensions`:
 
 - `NAMES_BRANCH`: a secret's `rule` lists the suspension's repository and, if the suspension is of a branch, that
   branch's exact name.
 - `LACKS_PROTECTION`: the cause is 'unprotected' or 'unanswered'.
-- `MOVES`: the table `branch_suspension`, with an index for `IS_UNCONFIRMED`.
-- `IS_UNCONFIRMED`: the suspension is open, is of the repository ?1, and its cause is not a deletion.
+- `MOVES`: the whole table `branch_suspension`, with an `INDEXED BY` clause that only fixes the query plan.
+- `IS_UNCONFIRMED`: the suspension is open, is of the repository ?1, and its cause is not a deletion. Despite the name,
+  it thus matches both unconfirmed moves and `LACKS_PROTECTION`.
 """
 
 from __future__ import annotations
@@ -39,8 +42,8 @@ from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 from pistage.remedies import RemedyCode
 
-# Of a branch's open suspensions, only that with the lowest `former_id` is listed. A deletion ('') thus takes precedence
-# over an unconfirmed move.
+# Whether users are shown the row `listed` of `branch_suspension`. Of a branch's open suspensions, they see only that
+# with the lowest `former_id`. A deletion ('') thus takes precedence over an unconfirmed move.
 _IS_LISTED: Final = """
 renewed_at IS NULL AND NOT EXISTS (
   SELECT 1 FROM branch_suspension AS other WHERE other.repository_id = listed.repository_id
@@ -57,7 +60,7 @@ renewed_at IS NULL AND NOT EXISTS (
 #    the repository's current id. If it does not, the rule is returned as `outdated_rule`, for the remedy. A valid
 #    binding gets a NULL `reason` here, and the query's last line drops it. `repository.standing` tells whether the URL
 #    still leads to the same repository at the Git provider.
-# 2. The suspensions of single secrets, from earlier command versions.
+# 2. The suspensions of single secrets, from older releases.
 # 3. The secrets whose rule names a suspended branch.
 _SUSPENDED: Final = f"""
 SELECT secret, repository, branch, reason, outdated_rule FROM (
@@ -94,58 +97,52 @@ _OF_RUN: Final = """
 one.repository_id = run.repository_id AND branch IN ('', IIF(git_ref GLOB 'refs/heads/*', substr(git_ref, 12), ''))
 """
 # When the commit of a run reached its branch, or NULL. `run.causes` is JSON that records who pushed the commit, and
-# when (`at`). If `at` is absent or 0, the time comes from another run of the same commit and ref.
+# when (`at`). An `at` of 0 means unknown, as for a commit that was already there when the repository was added.
+# If `at` is absent or 0, the time comes from another run of the same commit and ref.
 _ARRIVED: Final = """
 COALESCE(NULLIF(json_extract(run.causes, '$.at'), 0), (
   SELECT NULLIF(MAX(json_extract(other.causes, '$.at')), 0) FROM run AS other
   WHERE other.project = run.project AND other.git_commit = run.git_commit
   AND other.repository_id = run.repository_id AND other.git_ref = run.git_ref))
 """
-# Whether a suspension applies to a run:
-# - An open suspension always applies.
-# - A renewed suspension still applies if the run's commit arrived before the renewal, because an impostor who had taken
-#   the name may have pushed it. The commit to which the ref points at present is exempt.
-#
-# COALESCE takes the time of arrival from the first of these:
-# 1. `_ARRIVED`, if any run has recorded it.
-# 2. 0, which is before any renewal, if the run has a `causes.at` of 0.
-# 3. The time of the run's creation, if it has no `causes.at` at all.
-_IS_BARRING: Final = f"""
-(renewed_at IS NULL
-  OR COALESCE({_ARRIVED}, json_extract(run.causes, '$.at'), created_at) < renewed_at
-    AND NOT EXISTS (
-      SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND ref = git_ref AND commit_id = git_commit))
-"""
+# Whether the run's commit arrived before the suspension was renewed. If `_ARRIVED` is NULL, a `causes.at` of 0 counts
+# as before any renewal. A run without any `causes.at` uses the time of its own creation.
+_ARRIVED_BEFORE_RENEWAL: Final = f"COALESCE({_ARRIVED}, json_extract(run.causes, '$.at'), created_at) < renewed_at"
+# Whether the run's ref points to the run's commit at present.
+_IS_CURRENT_COMMIT: Final = """EXISTS (
+  SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND ref = git_ref AND commit_id = git_commit)"""
+# An impostor who had taken the name may have pushed a commit from before the renewal. The renewal restores the rights
+# of the ref as it is, so it covers the current commit, but no earlier one.
+_IS_MISSED_BY_RENEWAL: Final = f"{_ARRIVED_BEFORE_RENEWAL} AND NOT {_IS_CURRENT_COMMIT}"
+# Whether a suspension is in force for a run: it is still open, or its renewal does not cover the run's commit.
+_IS_IN_FORCE: Final = f"(renewed_at IS NULL OR {_IS_MISSED_BY_RENEWAL})"
+# A suspension that is in force blocks a run in these three cases. In other cases, a run may outlive its branch. For
+# example, it can still get identity tokens after a merge has deleted the branch.
+_ARRIVED_TOO_LATE: Final = f"COALESCE({_ARRIVED}, created_at) > trusted_until"
+_WANTS_SECRET_OF_DELETED_BRANCH: Final = "former_id = '' AND ?2 != ''"  # ?2 is as in `_BLOCKING`
+_IS_STILL_UNPROTECTED: Final = "former_id = 'unprotected' AND renewed_at IS NULL"
 # The suspensions that block the run ?1. ?2 is a secret's name, or '' if no secret is asked for.
 #
-# A run may outlive its branch, as when a merge deletes it, so a commit that arrived up to `trusted_until` normally
-# keeps its rights. The three alternatives in the first SELECT are the cases in which a suspension blocks the run:
+# In an open suspension, `is_move` means that the Git provider may still clear it: its cause is an unconfirmed move or
+# 'unanswered'. `is_named` means that the branch was the default branch, or that a rule named it exactly.
 #
-# 1. The commit arrived after `trusted_until`.
-# 2. The branch was deleted, and the run asks for a secret.
-# 3. The branch has lost its protection, and that suspension is still open.
-#
-# `is_move` is true for an unconfirmed move, and for 'unanswered'. `is_named` means that the branch was the default
-# branch, or that a rule named it exactly.
-#
-# The second SELECT adds the suspensions that earlier command versions recorded for the secret ?2 alone. Their table
+# The second SELECT adds the suspensions that older releases recorded for the secret ?2 alone. Their table
 # lacks the last four columns, so they get `is_move` = 0, `at` = 0, `is_named` = 1 and `lacks_protection` = 0.
 #
 # Callers report the first row that affects them. So the order puts the whole repository before a branch, a definite
-# cause before one with `is_move`, and an open suspension (NULL) before a renewed one.
-_BARRING: Final = f"""
+# cause before one with `is_move`, an open suspension (NULL) before a renewed one, and then a lack of protection first.
+_BLOCKING: Final = f"""
 SELECT branch, one.reason, renewed_at, former_id NOT IN ('', 'unprotected') AS is_move, one.at, is_named,
   {LACKS_PROTECTION} AS lacks_protection
-FROM run JOIN branch_suspension AS one ON {_OF_RUN} WHERE run.id = ?1 AND {_IS_BARRING}
-AND (COALESCE({_ARRIVED}, created_at) > trusted_until
-  OR former_id = '' AND ?2 != ''
-  OR former_id = 'unprotected' AND renewed_at IS NULL)
+FROM run JOIN branch_suspension AS one ON {_OF_RUN} WHERE run.id = ?1 AND {_IS_IN_FORCE}
+AND ({_ARRIVED_TOO_LATE} OR {_WANTS_SECRET_OF_DELETED_BRANCH} OR {_IS_STILL_UNPROTECTED})
 UNION ALL
 SELECT branch, one.reason, renewed_at, 0, 0, 1, 0
 FROM run JOIN suspension AS one ON one.project = run.project AND secret = ?2 AND {_OF_RUN}
-WHERE run.id = ?1 AND {_IS_BARRING}
+WHERE run.id = ?1 AND {_IS_IN_FORCE}
 ORDER BY branch, is_move, renewed_at, lacks_protection DESC
 """
+# The time of the latest open unconfirmed move in the repository ?1, or 0.
 _UNCONFIRMED_AT: Final = f"SELECT COALESCE(MAX(at), 0) FROM {MOVES} WHERE {IS_UNCONFIRMED} AND NOT {LACKS_PROTECTION}"
 # Each branch of the repository ?1 that was once protected, with 'unprotected' or 'unanswered' if it has such an open
 # suspension, and otherwise NULL. If it has both, `MAX` picks 'unprotected'.
@@ -172,7 +169,7 @@ async def suspended(
 
 
 def _binding_view(row: Row) -> SuspendedBinding:
-    name = name_of_value(row["secret"])
+    name = name_of_value(row["secret"])  # a secret with several values has rows such as NAME#2
     view = SuspendedBinding(
         secret=name, repository=row["repository"], branch=row["branch"], reason=displayed(row["reason"])
     )
@@ -194,11 +191,11 @@ async def suspended_branches(snapshot: Snapshot, repository_id: str) -> list[Sus
 
 
 async def blocking_suspensions(snapshot: Snapshot, run_id: str, secret: str) -> list[Row]:
-    """Return the suspensions of a run's repository and branch, including those recorded only for `secret`.
+    """Return the suspensions that block a run. `secret` names the secret that it asks for, or is "".
 
-    Suspensions of the whole repository come first. `is_move` marks an unconfirmed move.
+    Suspensions of the whole repository come first. The columns are explained at `_BLOCKING`.
     """
-    return await snapshot.rows(_BARRING, (run_id, secret))
+    return await snapshot.rows(_BLOCKING, (run_id, secret))
 
 
 async def protection(snapshot: Snapshot, repository_id: str) -> dict[str, bool | None]:

@@ -9,6 +9,7 @@ runtime's saved state) into its own journal, so that a restarted agent finds the
 no journal, so the cleanup after a crash removes it. See decision 0036.
 
 A builder alternates between being lent to one attempt and being idle, until it is retired, which starts its removal.
+Its `notes.entry` is the journal of the attempt that has borrowed it, and None while it is idle.
 
 A layer cache is an engine's data directory. Only one engine can use it at a time, so a builder holds its layer cache
 even while it is idle. The cache outlives the builder, and a later engine of the same owner can start with it.
@@ -85,7 +86,10 @@ class WarmBuilders:
         self._idle: dict[WarmBuilder, asyncio.TimerHandle] = {}  # the longest idle comes first
 
     def without_engine(self, assign: Assign) -> Assign:
-        """Remove the engine's container from a task that uses a builder instead."""
+        """Remove the engine's container from a task that uses a builder instead.
+
+        A task that uses Docker itself or has services keeps its own engine. A builder has no workspace or networks.
+        """
         task = assign.task
         may_borrow = self._keeps_idle_builders and assign.layer_cache and assign.is_trusted
         if not may_borrow or task.has_docker or task.services:
@@ -97,7 +101,7 @@ class WarmBuilders:
         if not (builder_id := entry.read(BUILDER)):
             return None
         notes = _BuilderNotes(entry.read(_NOTES), is_inherited=True, is_of_this_boot=entry.is_of_this_boot)
-        return self._add(builder_id, entry, "", notes)  # it needs no key, because an inherited builder is not reused
+        return self._add(builder_id, entry, key="", notes=notes)  # an inherited builder is not reused, so needs no key
 
     async def acquire(self, entry: JournalEntry, key: str) -> WarmBuilder:
         """Lend an attempt a working builder with the same owner and `key`, or else a new one. Call `release` later.
@@ -123,9 +127,9 @@ class WarmBuilders:
                 if not is_usable:
                     self._retire(builder)
         await self.free_cache(entry.assign)
-        # The builder must use the same version of the engine's image as the attempt, so it gets the attempt's pin.
-        pin = PIN + builder_context(entry.assign).image
-        builder = self._add(new_id(), entry, key, _BuilderNotes({pin: entry.read(pin)}))
+        # The attempt's journal records the exact version ("pin") of the engine's image. The builder must use the same.
+        pin_key = PIN + builder_context(entry.assign).image
+        builder = self._add(new_id(), entry, key, _BuilderNotes({pin_key: entry.read(pin_key)}))
         log.info("attempt=%s starts builder=%s", entry.assign.attempt_id, builder.id)
         return builder
 
@@ -136,7 +140,11 @@ class WarmBuilders:
         await self._settle(assign.layer_cache)  # waits for the removals
 
     async def release(self, builder: WarmBuilder, entry: JournalEntry, *, may_stay: bool) -> None:
-        """Take a builder back once the attempt's containers are gone. On return, the builder is idle or removed."""
+        """Take a builder back once the attempt's containers are gone. On return, the builder is idle or removed.
+
+        `may_stay` is False if the attempt rules out a reuse, for example because the engine may have cached its login.
+        The builder is also removed if it cannot be reset, or if the journal cannot record the end of the loan.
+        """
         # If a user had a debug shell, this note keeps the runtime from reusing the builder's layer cache.
         builder.notes.values[DEBUGGED] = entry.read(DEBUGGED)
         should_keep = may_stay and _is_reusable(builder, entry)
@@ -159,7 +167,9 @@ class WarmBuilders:
             cache_name = item_name(builder.notes)
             self._retire(builder)
             await wait_at_most(builder.is_released, _WAIT_S)
-            return any([await one.evict() for one in await cache.list_unused() if one.name == cache_name])
+            own_caches = [one for one in await cache.list_unused() if one.name == cache_name]
+            were_evicted = [await one.evict() for one in own_caches]
+            return any(were_evicted)
 
         async def list_unused() -> Sequence[CachedItem]:
             await self._settle()
@@ -198,7 +208,10 @@ class WarmBuilders:
     def _best_idle(self, owner: str, key: str, task: str) -> WarmBuilder | None:
         """Return the matching builder that became idle last, preferring one that has built for `task`."""
         matching = [one for one in reversed(self._idle) if (one.owner, one.key) == (owner, key)]
-        return min(matching, key=lambda one: one.task != task, default=None)
+        for builder in matching:
+            if builder.task == task:
+                return builder
+        return matching[0] if matching else None
 
     async def _settle(self, owner: str | None = None) -> None:
         """Wait for the builders that are about to become idle or to be removed: those of `owner`, or by default all."""
@@ -255,7 +268,8 @@ class WarmBuilder:
         # `_PROBE`. Images are pulled and pushed through the gateway of the borrowing attempt.
         self.gateway = executor.gateway()
         self.is_retired = asyncio.Event()  # set to request the builder's removal
-        self.is_released = asyncio.Event()  # set while the builder is idle, and once it has been removed
+        # Clear while the builder is lent or being removed. Whoever waits for it wakes once the builder is idle or gone.
+        self.is_released = asyncio.Event()
         self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
         self._is_ready = False
 
@@ -313,7 +327,9 @@ class _BuilderNotes:
 
     async def flush(self) -> None:
         if self.entry is not None:
-            with suppress(JournalError):  # a full disk must not prevent the removal, and no builder survives a reboot
+            # A full disk must not prevent the builder's removal. Unflushed notes are lost only in a reboot, which ends
+            # the builder anyway.
+            with suppress(JournalError):
                 await self.entry.flush()
 
 

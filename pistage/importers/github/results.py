@@ -39,7 +39,11 @@ _STATES: Final = {"success": ["succeeded"], "failure": ["failed", "lost"], "canc
 
 
 class JobCondition(Frozen):
-    """When a job runs."""
+    """When a job runs.
+
+    `condition_of` returns it for the job itself. In a `ConvertedJob`, it serves the jobs that come after that job, so
+    `waits` and `earlier` then include the job's own tasks.
+    """
 
     events: frozenset[str]  # the GitHub events in which the job may run
     keyword: str = "success"  # the keyword for `when`: success, failure or always
@@ -48,7 +52,8 @@ class JobCondition(Frozen):
     if_failed: str = "false"  # the condition after a failure
     waits: tuple[str, ...] = ()  # the tasks that `needs` must list, so that any earlier failure is noticed
     earlier: tuple[str, ...] = ()  # all earlier tasks
-    values: Mapping[str, Term] = field(default_factory=dict)  # the `needs` context
+    # The `needs` context for the job's other expressions: in the green form with `success`, and otherwise exact.
+    values: Mapping[str, Term] = field(default_factory=dict)
 
     @property
     def is_impossible(self) -> bool:
@@ -56,7 +61,10 @@ class JobCondition(Frozen):
 
     @property
     def when(self) -> Any:
-        """Return the value of the task's `when` key."""
+        """Return the value of the task's `when` key.
+
+        That is a keyword, a condition, a list of both, False if the task never runs, or None to omit the key.
+        """
         if self.keyword != "success":
             condition = self.exact if self.keyword == "always" else self.if_failed
             return self.keyword if condition == "true" else [self.keyword, condition]
@@ -87,6 +95,8 @@ def condition_of(
 
     `needs` has the job's direct dependencies, and `earlier` has the indirect ones too. The job also inherits the
     condition `caller`, under which its whole workflow runs.
+
+    Each form combines the caller's condition, any implied `success()` (`implicit_…`), and the job's `if` (`own_…`).
     """
     tree = _tree_of(source)
     has_status = has_status_function(source)
@@ -110,6 +120,7 @@ def condition_of(
         implicit_exact = statuses["success"]
 
     own_green = truth(green_values, success=both(earlier_if_green))
+    # Drop the events that the `if` rules out, as `github.event_name == 'push'` does for all others.
     possible_events = [event for event in events if truth(exact_values | _event_is(event), **statuses) != "false"]
     own_exact = truth(exact_values, **statuses)
     waits = [job.condition.waits for job in needs.values()] if needs else [caller.waits]
@@ -128,7 +139,7 @@ def condition_of(
         if_failed = truth(exact_values, failure="true")
         if_cancelled = truth(exact_values, cancelled="true")
     keyword = _keyword_for(condition, caller, if_failed=if_failed, if_cancelled=if_cancelled)
-    if keyword == "success":
+    if keyword == "success":  # the task runs only if nothing has failed, so the simpler green values are right
         return replace(condition, values=green_values)
     return replace(condition, keyword=keyword, if_failed=if_failed)
 
@@ -195,6 +206,7 @@ def _scope_with(
     scope: ExpressionScope, contexts: WorkflowContexts, values: Mapping[str, Term], statuses: Mapping[str, str]
 ) -> ExpressionScope:
     """Return a scope with extra context `values`, in which each status function has its condition in `statuses`."""
+    # The three status functions are named like the results in `_STATES`.
     functions = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}
     extended = replace(contexts, values={**contexts.values, **values, **functions})
     # A scope without an `outcome` looks up `success()` and the other status functions in the contexts.
@@ -217,7 +229,8 @@ def _keyword_for(condition: JobCondition, caller: JobCondition, *, if_failed: st
     """
     if caller.keyword == "success" and if_failed == "false" and if_cancelled == "false":
         return "success"
-    # A failure handler runs only after a failure: neither in a green run nor after a cancellation.
+    # A failure handler runs only after a failure: neither in a green run nor after a cancellation. Its `when` has only
+    # `if_failed`, which lacks the caller's condition, so the caller must have none.
     is_handler = caller.exact == "true" and both(condition.if_green) == "false" and if_cancelled == "false"
     return "failure" if is_handler else "always"
 
@@ -237,8 +250,9 @@ def _context_of(needs: Mapping[str, ConvertedJob], scope: ExpressionScope, *, is
     objects: list[str] = []  # for each job, a template such as: "build": {"result": "{{ … }}", "outputs": {} }
     for name, job in needs.items():
         cases = {"success": both(job.condition.if_green)} if is_green else job.results
-        choice = planned_choice(cases, "skipped")
-        # `planned_choice` describes "skipped" as none of the other cases. Prefer the job's own condition for it.
+        choice = planned_choice(cases, otherwise="skipped")
+        # In `choice.cases`, the condition for "skipped" is that no other case holds. A job that became a task has a
+        # direct condition for it, the task's state, which replaces that one.
         result = replace(choice, cases={**choice.cases, **cases}) if "skipped" in cases else choice
         results.append(result)
         values[f"needs.{name}.result".lower()] = result
@@ -250,7 +264,8 @@ def _context_of(needs: Mapping[str, ConvertedJob], scope: ExpressionScope, *, is
     if not any(job.outputs for job in needs.values()):
         # The value of `toJSON(needs)`. It is converted only if there are no outputs to include.
         values["needs.json"] = PlannedTerm(expression="", truth="true", template=f"{{ {', '.join(objects)} }}")
-    return values | {"needs.*.result": PlannedTerm(listed, truth="true", items=results)}
+    all_results = PlannedTerm(listed, truth="true", items=results)  # a list, with the result of each job
+    return values | {"needs.*.result": all_results}
 
 
 def _event_is(name: str) -> dict[str, Term]:

@@ -4,6 +4,9 @@ Matrix jobs are identified by their indexes. An expression evaluates to one of t
 during the import, a `PlannedTerm` becomes a template, and a `RunningTerm` becomes shell code. Conditions in templates
 are strings, with "true" and "false" for constants.
 
+`job` is always the GitHub job, and `jobs` is a subset of its matrix jobs. `job.scope.jobs` has all of them. `escaped`
+protects text from being read as a Pistage template.
+
 Two objects take part in the conversion of every step:
 
 - The `contexts` know what names such as `env.NAME` and `steps.ID.outputs.NAME` mean at this point of the workflow.
@@ -64,9 +67,10 @@ _STATUS_FUNCTION: Final = re.compile(r"\b(?:always|cancelled|failure|success)\("
 def add_steps(job: JobDraft, steps: Node) -> None:
     """Convert each GitHub step and add the result to the task: nothing, one or more steps, or a `todo`."""
     nodes = as_items(steps)
-    following = job.later
+    # Converters look ahead in `job.later`, the steps after the current one. `steps` may be only a part of the job.
+    after_these_steps = job.later
     for index, node in enumerate(nodes):
-        job.later = (*nodes[index + 1 :], *following)
+        job.later = (*nodes[index + 1 :], *after_these_steps)
         # A budget limits the import's time. Charge it for the lists that the conversion of this step may search.
         search_cost = len(job.scripts) + len(job.uploads) + len(job.contexts.env) + len(job.later) // 100
         job.conversion.spend(search_cost)
@@ -90,7 +94,8 @@ def _add_step(job: JobDraft, node: Node) -> None:
         made = _steps_for(job, step)
         job.task["steps"] += made
         if name := as_text(step.get("id")).lower():
-            # An action counts as a script, whose outputs later steps can read, if its conversion sets GITHUB_ACTION.
+            # Later steps can read a script's outputs, under the id that the script has in the variable GITHUB_ACTION.
+            # An action therefore counts as a script if its conversion sets that variable.
             is_script = not action or any("GITHUB_ACTION" in one.get("env", ()) for one in made)
             job.contexts.steps[name] = is_script
         script = as_text(step.get("run"))
@@ -114,7 +119,7 @@ def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
     that the workflow declares for the variable is pasted into the script. An extra step then checks, during the run,
     that no earlier step has changed the variable.
     """
-    # First choice: references to the variables.
+    # First choice: references to the variables. This fails if the step needs a value before its shell runs.
     referenced = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
     declarations = [job.contexts.env[name] for name in referenced if name in job.contexts.env]
     declared_values = [value for _name, value in declarations]
@@ -166,16 +171,17 @@ def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
     def note_difference(state: str, does: str) -> None:
         scope.conversion.change(node, f"'{shortened(source)}' became '{state}', which {does} after a cancellation")
 
-    if if_failed == "false":
+    if if_failed == "false":  # as with `success()`; `cancelled()` alone has no equivalent
         if if_cancelled != "false":
             raise NotConvertedError("only when: always runs after a cancellation, and it runs in every case")
         return "success", term
-    if if_passed == if_failed:
+    if if_passed == if_failed:  # as with `always()` or `!cancelled()`
         if if_cancelled != if_passed:
             note_difference("always", "also runs")
         return "always", term
     if if_passed != "false":
         raise NotConvertedError("the condition differs after a failure: write two steps, one with when: failure")
+    # What remains runs after a failure but never after a success, as with `failure()`.
     if if_cancelled != "false":
         note_difference("failure", "does not run")
     return "failure", after_failure
@@ -203,8 +209,9 @@ def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> lis
 def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]:
     """Convert a step once for all of `jobs`. Raise VariesError if that needs a value which differs between them.
 
-    The step's `if` is split into a keyword (`state`), such as `failure`, and a remaining condition (`term`). That
-    condition goes into the step's `when` if a template can express it, and otherwise into the start of the script.
+    The step's `if` is split into a keyword (`state`), such as `failure`, and a remaining condition (`term`). If a
+    template can express `term`, that template condition is `truth`. Otherwise the start of the script tests `term`.
+    `when` combines `truth` with the condition that selects the matrix jobs of this copy of the step.
 
     A `run` step becomes a script. An action becomes a script, a `build` or `dep` step, or only a setting of the task.
     """
@@ -216,11 +223,11 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
         term = planned_condition("true" if scope.jobs else "false")
     truth = _TESTED_BY_SCRIPT if isinstance(term, RunningTerm) else scope.planned(term).truth
     if truth == "false":
-        is_only_copy = len(jobs) == len(job.scope.jobs)
-        if is_only_copy:
+        is_for_all_jobs = len(jobs) == len(job.scope.jobs)  # otherwise another copy of the step may still run
+        if is_for_all_jobs:
             job.conversion.drop(node, f"a step with 'if: {shortened(as_text(node.get('if')))}': it never runs on Linux")
         return []
-    matrix_condition = scope.rows.condition(scope.jobs, job.scope.jobs)
+    matrix_condition = scope.rows.condition(scope.jobs, job.scope.jobs)  # true only in this copy's matrix jobs
     when = both([matrix_condition, "true" if truth == _TESTED_BY_SCRIPT else truth])
     action = _action_of(job, node, scope, state, truth=truth) if node.get("uses") else None
     if action is None:
@@ -231,12 +238,12 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
         cd_lines = []
         if not script:
             if scope.step.keys() & {"build", "dep"}:
-                return _without_script(action, node, None if isinstance(term, RunningTerm) else when)
+                return _without_script(action, node, when=None if isinstance(term, RunningTerm) else when)
             _drop_step_options(job, node)
             return []
     step = scope.step
     scope_without_step_env = replace(scope, look_up=job.contexts.look_up)
-    preamble = _exports(env, scope_without_step_env)
+    preamble = _exports(env, of_job=scope_without_step_env)
     if isinstance(term, RunningTerm):
         preamble.append(_exit_unless(term, job, scope))
     step["run"] = escaped("".join(f"{line}\n" for line in (*preamble, *cd_lines)) + script)
@@ -244,7 +251,7 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
     _note_script(job, script, is_own=action is None)
     # This flag later affects the choice of the task's image: the script may call programs that the image must have.
     job.runs_programs |= action is None or action.name not in SELF_CONTAINED
-    return with_caches(job, step)
+    return with_caches(job, step)  # attaches the caches of earlier actions, in extra steps before this one if necessary
 
 
 def _scope_of_step(job: JobDraft, node: MapNode, jobs: Sequence[int], env: dict[str, str]) -> ExpressionScope:
@@ -316,7 +323,7 @@ def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
     exported = " ".join(filter(None, assignments.values()))
     for name in re.findall(r"\$\{(\w+):?-", exported):  # the variables that the assignments read, as in `${NAME-}`
         # The assignment should read the job's value. If the step sets the same variable, the script sees that instead.
-        is_set_by_step = assignments.get(name) == ""
+        is_set_by_step = assignments.get(name) == ""  # it went into the step's `env` or `secrets`
         if is_set_by_step:
             raise NotConvertedError(f"'env' both reads and replaces {shortened(name)}: let the script do that")
     return [f"export {exported}"] if exported else []
@@ -334,7 +341,7 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
     if not name and not scope.step["run"].strip().startswith(first_line):
         name = first_line
     with suppress(NotConvertedError):
-        name = replace(scope, step={}).text(name)
+        name = replace(scope, step={}).text(name)  # with a scratch step, so that the name adds nothing to the real one
     # An expression that ends in `matrix.os` becomes "OS". Any other becomes "…".
     name = re.sub(r"\$\{\{(?:[^{}]*matrix\.([\w-]+) *|.{0,500}?)\}\}", lambda found: (found[1] or "…").upper(), name)
     printable = "".join(char for char in name if char.isprintable())
@@ -382,7 +389,7 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
     _refuse_unsupported(script, {*env, *job.contexts.env})
     _refuse_conflicting_writes(job, source, env)
     if name := as_text(node.get("id")):
-        scope.step.setdefault("env", {})["GITHUB_ACTION"] = name
+        scope.step.setdefault("env", {})["GITHUB_ACTION"] = name  # lets later steps read this step's outputs
     return script, _enter_directory(job, node, scope)
 
 

@@ -5,7 +5,13 @@ is the time that an upload has to finish, the block is deleted unless the block 
 disk space is low, an unreferenced block is retained only as long as an attempt that could have uploaded it is still
 running.
 
-A bundle is the set of blocks of one artifact or cache. The sweeper alternates between two kinds of work:
+A bundle is the set of blocks of one artifact or cache, and its root block lists the others. The state, which all
+masters share, says which bundles exist. The block index is this master's own database of their blocks, and also holds
+the queues. The `BundleTracker` updates that index from the state, and repairs a bundle by fetching its missing blocks.
+
+In identifiers, "short" means short of disk space. `_blocks.run(work, …)` calls `work(…)` on a worker thread.
+
+The sweeper alternates between two kinds of work:
 
 - A round retries the failed repairs, and deletes the queued blocks that are due. It runs about once a minute.
 - A step advances one of three slow passes by a page, and is followed by a pause.
@@ -48,8 +54,8 @@ _SOON_S: Final = 2.0  # interval between checks of free disk space, and between 
 _REST: Final = 4  # while disk space is low, pause for this multiple of the time spent working
 _CHECK_EVERY_S: Final = 7 * 86_400.0
 _SHORT_SCAN_EVERY_S: Final = 86_400.0  # interval between block scans while disk space is low
-# The fraction of the time that steps may take when nothing is urgent. It is this small because all other work of an
-# idle master takes only about twice as much.
+# The fraction of the time that steps may take when nothing is urgent: a tenth of the default for a full check, `SHARE`.
+# All other work of an idle master takes only about twice this much, so more would dominate its CPU usage.
 _IDLE_SHARE: Final = SHARE / 10
 _PAUSE_MAX_S: Final = 600.0
 _HURRY_S: Final = 60.0  # how long checks run without pauses after a sign that this master lacks blocks
@@ -100,7 +106,7 @@ class BlockSweeper:
         self._clock = _WallClock()
         self._has_warned_of_restore = False
         replica.on_applied(self._on_applied)
-        replica.on_installed(self._hurry)
+        replica.on_installed(self._hurry)  # a snapshot has replaced the state, so the index may be out of date
 
     def _on_applied(self, outcome: Outcome) -> None:
         if self._replica.membership.members != self._members:
@@ -132,7 +138,7 @@ class BlockSweeper:
     async def sweep(self, *, is_mending: bool = True) -> bool:
         """Run both full checks without pauses, and delete unreferenced blocks. Return whether no artifact lacks blocks.
 
-        If `is_mending` is False, the bundles that the index already has are not checked. Raises PistageError
+        The comparison runs first. If `is_mending` is False, the bundle check is left out. Raises PistageError
         `unavailable` without a quorum, because recently stored files might then appear unreferenced.
         """
         if self._replica.node_id not in self._replica.membership.members:
@@ -153,7 +159,7 @@ class BlockSweeper:
             return not incomplete_bundles
 
     def queue_written(self) -> None:
-        """Queue the newly stored blocks for deletion, in case nothing comes to reference them. This blocks."""
+        """Queue the newly stored blocks for deletion, in case nothing comes to reference them. Does disk I/O."""
         if written := self._files.take_written():
             self._index.enqueue(BlockQueue.DELETE, dict.fromkeys(written, time.time()))
 
@@ -183,6 +189,7 @@ class BlockSweeper:
         if is_due:
             # While disk space is low, retry only the bundles whose root block could not be read.
             await self._tracker.retry(is_unread=is_short)
+            # The index also queues blocks to be copied to or removed from the archive. A follower drops old entries.
             if self._index.has_archive and not self._replica.is_leading:
                 await self._blocks.run(self._index.drop_archive_work, time.time() - ARCHIVE_WORK_KEPT_S)
             self._round_at_s = began_s + min(self._grace_s, _EVERY_S)
@@ -196,19 +203,22 @@ class BlockSweeper:
     async def _note_members(self) -> None:
         """Decide which full checks to run, at startup and whenever the members change.
 
-        Both checks restart, without pauses, if the members have changed or if a sample of the bundles needs repairs.
-        Otherwise, if a bundle check was interrupted, a second sample is taken at its saved position. If that one needs
-        repairs, the check continues without pauses.
+        The first `SAMPLE` bundles are checked at once. Then the first of these rules applies:
+
+        - If the members have changed or the sample needed repairs, both checks restart, without pauses.
+        - If the sample covered every bundle, only the block scan is left to do, and it starts.
+        - If a bundle check was interrupted, a second sample is taken at its saved position. If that one needs repairs,
+          the check continues without pauses.
         """
         await self._tracker.catch_up()
         members = self._replica.membership.members
         have_members_changed = bool(self._members)  # it is empty at startup
-        repairs_before = self._tracker.repairs
-        has_more = await self._tracker.check("", SAMPLE)  # checks the first `SAMPLE` bundles
+        repairs_before = self._tracker.repairs  # counts the repairs that were made or deferred
+        next_position = await self._tracker.check(after="", count=SAMPLE)
         has_first_sample_found_damage = self._tracker.repairs > repairs_before
         if have_members_changed or has_first_sample_found_damage:
             self._bundle_check.position = self._block_scan.position = _RESTART
-        elif not has_more:  # the sample covered every bundle
+        elif not next_position:
             self._start_block_scan()
         elif self._bundle_check.position:
             await self._tracker.check(self._bundle_check.position, SAMPLE)
@@ -220,7 +230,7 @@ class BlockSweeper:
     async def _step(self, *, is_short: bool) -> float:
         """Advance the most urgent check by one step, and return the monotonic time at which the next step is due."""
         began_s = time.monotonic()
-        fetched = self._tracker.fetched
+        blocks_fetched_before = self._tracker.fetched
         if self._is_comparing():
             await self._tracker.compare()
             has_more = self._is_comparing()
@@ -235,7 +245,7 @@ class BlockSweeper:
             pause_factor = 1 / _IDLE_SHARE
         else:  # no pass is due
             return began_s + _EVERY_S
-        if self._tracker.fetched > fetched:  # this master lacked blocks, and may lack more
+        if self._tracker.fetched > blocks_fetched_before:  # this master lacked blocks, and may lack more
             self._hurry()
         if not has_more:  # the pass has ended, so a round acts on what it found
             self._round_at_s = _AT_ONCE
@@ -265,7 +275,7 @@ class BlockSweeper:
     def _scan(self, after: str, ignores_queued_times: bool = False) -> str:
         """Queue the unneeded blocks of the next directories for immediate deletion, and return the new position.
 
-        Blocks that are already queued keep their time, unless `ignores_queued_times` is set. This method blocks.
+        Blocks that are already queued keep their time, unless `ignores_queued_times` is set. Does disk I/O.
         """
         digests, last = self._files.listed(after, PAGE)
         unreferenced, surplus = self._unneeded(digests)
@@ -319,20 +329,22 @@ class BlockSweeper:
         total = 0
         while due := await self._blocks.run(self._index.due, BlockQueue.DELETE, queued_before_s, PAGE):
             unreferenced, surplus = await self._blocks.run(self._unneeded, due)
-            surplus = await self._blocks.present_here(surplus)
-            in_place = await self._blocks.in_place(surplus) if surplus else set()  # safe on the other masters
-            # `remaining` maps each block that is kept for now to the time when it was last needed.
-            removed, remaining = await self._blocks.run(self._files.remove, unreferenced | in_place, uploaded_before_s)
-            remaining |= dict.fromkeys(set(surplus) - in_place, time.time())
-            # These blocks stay in the queue, with a time that keeps them out of the next page of this loop.
-            postponed = {digest: max(since_s, queued_before_s) for digest, since_s in remaining.items()}
+            surplus_here = await self._blocks.present_here(surplus)
+            safe_elsewhere = await self._blocks.in_place(surplus_here) if surplus_here else set()
+            deletable = unreferenced | safe_elsewhere
+            # `kept` maps each block that must stay for now to the time when it was last needed.
+            removed_count, kept = await self._blocks.run(self._files.remove, deletable, uploaded_before_s)
+            kept |= dict.fromkeys(set(surplus_here) - safe_elsewhere, time.time())
+            # `settle` takes the due blocks off the queue. The kept ones go back on it, with a time that keeps them out
+            # of the next page of this loop.
+            postponed = {digest: max(since_s, queued_before_s) for digest, since_s in kept.items()}
             await self._blocks.run(self._index.settle, BlockQueue.DELETE, due, postponed)
-            total += removed
+            total += removed_count
         if total:
             log.info("removed %d unreferenced blocks", total)
 
     def _unneeded(self, digests: Sequence[bytes]) -> tuple[set[bytes], list[bytes]]:
-        """Return the blocks that nothing references, and the surplus blocks. This method blocks.
+        """Return the blocks that nothing references, and the surplus blocks. Does disk I/O.
 
         A surplus block is referenced, but belongs on other masters. The root block of a bundle is never surplus.
         """

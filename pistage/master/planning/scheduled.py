@@ -1,7 +1,12 @@
-"""Builds the submission for a schedule that a user runs manually, either now or for a past time (backfill).
+"""Prepares the runs of a schedule that a user asks for: one run now, one for a past time, or a whole backfill.
 
 A `Period` is one occurrence of a schedule: the interval that its run covers, which ends at the scheduled time
-`nominal` (milliseconds UTC). A `Timeline` lists the periods of a schedule.
+`nominal` (milliseconds UTC). Its `day` is the date that the run is for, and its `state` is the outcome of its latest
+run. A `ScheduledTime`, or "logical date", is a period in the form that a plan stores.
+
+A `Timeline` lists the periods of a schedule. A period that has had a run is stored and never changes, so it can differ
+from the current cron expression. For example, a daily schedule ran on Monday at 06:00, and is then changed to 18:00.
+Monday at 18:00 matches the expression, but has no period, because Monday has one already.
 """
 
 from __future__ import annotations
@@ -54,7 +59,8 @@ async def load_scheduled_submission(
     """Load what a schedule runs: its pipeline file or action, with its parameters.
 
     `refresh` polls the schedule's repository first, if it has one, so that the run gets the latest commit.
-    Raises PistageError `not_found` if the schedule does not exist, or `conflict` if it may not run.
+    Raises PistageError `not_found` if the schedule does not exist. Raises `conflict` if the Git server no longer serves
+    its repository, or if the schedule has stopped because its owner has lost access to the project.
     """
     row, schedule = await load_schedule(replica, project, name)
     if refusal := await refusal_of_schedule(replica, row["id"], refresh):
@@ -69,7 +75,8 @@ async def load_scheduled_submission(
     # A schedule from a repository's file has a commit as long as it exists, so it was deleted after `row` was read.
     if row["file"] is not None:
         raise PistageError(Code.NOT_FOUND, f"the schedule {name[:100]!r} was removed just now")
-    # The schedule's owner has set the parameters, so they may reference stored secrets (`names_secrets`).
+    # The schedule's owner has set the parameters, so they may reference stored secrets (`names_secrets`). With
+    # `is_stored`, mistakes that were tolerated when the file was stored remain warnings.
     return Submission(row["source"], row["action"], parameters, row["start_node"], is_stored=True, names_secrets=True)
 
 
@@ -83,11 +90,10 @@ def last_past_time(row: Row) -> int:
 
 
 def requested_time(row: Row, schedule: Schedule, at: str | None) -> ScheduledTime:
-    """Determine which date a manually started run of a schedule is for (its logical date).
+    """Compute a manual run's logical date from the schedule's current settings alone, ignoring its stored periods.
 
     `at` is the past time that the user requested, or None for the current time. Raises PistageError `invalid` unless
-    `at` is a past time at which the schedule was to run. This uses only the schedule's current settings, whereas
-    `load_requested_time` also reads its stored history.
+    `at` is a past time at which the schedule was to run. For a past time, prefer `load_requested_time`.
     """
     if at is None:
         return days.logical_time(schedule, wire.now_ms())
@@ -106,7 +112,7 @@ async def load_requested_time(replica: Replica, project: str, name: str, at: str
     """
     row, schedule = await load_schedule(replica, project, name)
     if at is None:
-        return requested_time(row, schedule, None)
+        return requested_time(row, schedule, at=None)
     day = days.parse_schedule_date(at[:_DATE_CHARS], "at")
     async with replica.reader.single() as snapshot:
         timeline = await schedule_queries.load_dates(snapshot, row["id"], schedule, day - _DRIFT, day + _DRIFT)
@@ -130,7 +136,8 @@ def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) 
         exact = next(timeline.periods(day - _DRIFT, day + _DRIFT, after=at - 1, until=at), None)
         if exact:
             return exact
-        # No period has this time. If the current settings still name it, fall back to the date that it belongs to.
+        # No period has this time, as with Monday at 18:00 in the module's example. Use the period of its date instead.
+        # `parse_scheduled_time` raises if the time does not match the current cron expression either.
         nominal = days.parse_scheduled_time(schedule, text)
         day = timeline.recurrence.date_of(nominal)
     found = list(islice(timeline.periods(day, day), 2))  # two are enough to tell that the date is ambiguous
@@ -138,6 +145,7 @@ def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) 
         return found[0]
     if not found:
         days.parse_scheduled_time(schedule, text)  # raises a specific error if the cron expression has no such date
+        # The expression has this date, but it got no period, because periods must not overlap.
         message = f"the run of another date covers {text[:40]}"
         raise PistageError(
             Code.INVALID,
@@ -154,8 +162,8 @@ def past_time(replica: Replica, schedule_id: str, period: Period) -> ScheduledTi
 
     While some master is too old to support stored schedule intervals, the result uses an older format.
     """
-    is_stored = replica.command_version >= versions.INTERVALS_SINCE
-    return period.scheduled_time(schedule_id, is_backfill=True, is_stored=is_stored)
+    do_masters_store_periods = replica.command_version >= versions.INTERVALS_SINCE
+    return period.scheduled_time(schedule_id, is_backfill=True, is_stored=do_masters_store_periods)
 
 
 async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) -> tuple[Backfill, list[Period]]:
@@ -179,7 +187,7 @@ async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) 
     if record.only and unknown:
         message = f"the results of times up to {unknown[-1]} are no longer known"
         raise PistageError(Code.CONFLICT, message, hint="start after that day, or omit --only to run all times")
-    chosen = [one for one in periods if record.chooses(one.state, one.nominal)]
+    chosen = [one for one in periods if record.chooses(one.state, one.nominal)]  # applies `--only`
     # The backfill runs the times after `cursor`, up to and including `until`. Without periods, that range is empty.
     cursor = periods[0].nominal - 1 if periods else 0
     until = periods[-1].nominal if periods else 0
@@ -189,11 +197,17 @@ async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) 
 async def with_user_parameters(
     planner: Planner, submission: Submission, project: str, given: dict[str, Any], *, is_editor: bool
 ) -> Submission:
-    """Override a schedule's parameters with a user's values, which are plain data and cannot reference secrets."""
+    """Override a schedule's parameters with a user's values, which are plain data and cannot reference secrets.
+
+    In the result, `from_payload` names the overridden parameters, which makes the planner treat them as plain data.
+
+    A repository's file accepts only its declared inputs. For any other pipeline, the user must be an editor if the
+    pipeline allows undeclared parameters at all, or if it is a predefined action.
+    """
     if not given:
         return submission
     # With overridden parameters, the run may do different work, so it must not count as the schedule's result for that
-    # time.
+    # time. Clearing `schedule_id` detaches the run from the schedule's period.
     if submission.scheduled:
         submission = replace(submission, scheduled=replace(submission.scheduled, schedule_id=""))
     if submission.commit is not None:
@@ -217,7 +231,7 @@ def plan_for_manual_run(replica: Replica, submission: Submission, plan: Plan) ->
     if submission.from_payload and submission.commit is not None:  # `from_payload` names the overridden parameters
         plan = replace(without_caches(plan), fingerprints=())
     plan = plan.for_time(submission.scheduled)
-    if plan.refusal:
+    if plan.refusal:  # `for_time` refuses a plan that would deploy for a past date
         raise PistageError(Code.INVALID, displayed(plan.refusal))
     # Older masters cannot store a logical date, so it is removed for them. A backfill keeps its date, and is then
     # refused until all masters are upgraded.

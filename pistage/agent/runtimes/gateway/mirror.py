@@ -1,5 +1,7 @@
 """A read-only registry mirror that answers the pulls of one private engine from the agent.
 
+A private engine is a Docker engine that runs for one attempt. The mirror is part of the agent's "image gateway".
+
 An image from a registry is served unchanged, through the agent's cache and with its stored logins. An image that exists
 only on the agent, or whose registry is unavailable, comes from the runtime's store. After a 404, the engine asks the
 registry itself.
@@ -7,6 +9,18 @@ registry itself.
 The "runtime" is what runs the agent's containers, such as the machine's Docker. Its copy of an image is called the "own
 copy", and is "exported" to be served. A "pin" is an immutable reference to an image: `name@digest`, or a bare image id
 if no registry is known to have the image.
+
+A request for a tag is answered with the registry's manifest, except that the own copy is served in these cases:
+
+1. No registry is known to have the own copy.
+2. The tag resolves to the own copy, that copy can be exported, and one of these holds:
+   - The tag's lookup has failed.
+   - The policy is `pull: never`.
+   - The manifest cannot be fetched, and the policy is not `pull: always`.
+   - The manifest is for a single platform, and the policy is `pull: missing`.
+
+Images that pipelines have built are in no registry. They are named `BUILT_REPOSITORY`, their names include their owner
+and digest, and only attempts with the same `Assign.image_owner` get them.
 """
 
 from __future__ import annotations
@@ -58,7 +72,10 @@ _USE_OWN_COPY: Final = b""  # returned instead of a manifest if the runtime's ow
 
 
 class RegistryMirror:
-    """Handles the requests of one attempt's engine. It is also the `ImageSource` with which it resolves tags.
+    """Handles the requests of one attempt's engine.
+
+    A `TagResolver` turns a tag into a pin according to the pull policy. For that, it calls `find_local` and `look_up`
+    of an `ImageSource`. This class implements that interface for its own resolver.
 
     `is_nested` returns whether a registry runs inside the attempt. `remark` receives warnings for the user.
     """
@@ -85,7 +102,7 @@ class RegistryMirror:
         self._own = store.own
         self.policy = store.own.tags.default
         self._tags = TagResolver(self)
-        self._tags.background = store.own.tags.background
+        self._tags.background = store.own.tags.background  # the task group in which slow lookups continue
         self._repositories: dict[str, ImageRepository] = {}
         self._sizes: dict[ImageReference, int] = {}  # of the blobs in the manifests that were served
         self._build_logins: Mapping[str, RegistryAuth] = {}
@@ -268,11 +285,11 @@ class RegistryMirror:
     async def _resolve(self, reference: ImageReference) -> bytes:
         """Return the manifest that a tag has under the pull policy, or `_USE_OWN_COPY`.
 
-        The registry's manifest is preferred, unless no registry is known to have the runtime's own copy, or one of the
-        rules of `_choose_manifest_or_own_copy` applies.
+        This method decides case 1 of the module's docstring. With `looks_up_missing=False`, a resolver does not look up
+        an image of which it knows no version. Its `pin` is then "", and the manifest is fetched by tag.
         """
         name = _familiar(reference)
-        find_auth = partial(self._logins.login_for, name, None)
+        find_auth = partial(self._logins.login_for, name, auth=None)  # only the login that the masters store
         own_pin = await self._own.tags.source.find_local(name)
         if own_pin and not digest_in(own_pin):
             # The runtime knows its copy only by its image id. A lookup may still find a digest for it at a registry.
@@ -290,15 +307,12 @@ class RegistryMirror:
     ) -> bytes:
         """Resolve the tag `name`, and return its manifest or `_USE_OWN_COPY`. `own_pin` is "" if there is no own copy.
 
-        The own copy is an option only if the tag resolves to it and it can be exported. It is then used if the tag's
-        lookup failed, if the policy is `pull: never`, or in the cases that `_manifest_or_export` describes.
-
-        `looks_up_missing=False` skips the lookup if no earlier version is known. The manifest is then fetched by tag.
+        This method decides case 2 of the module's docstring. `problem` says why a lookup returned no digest.
         """
         found = await self._tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
         is_exportable = bool(own_pin) and found.pin == own_pin and bool(await self._own.find_exportable(name))
         if found.problem and is_exportable:
-            # The runtime may have another route to the registry.
+            # The runtime may have another route to the registry. Warn only if its lookup fails too.
             retried = await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
             if retried.problem:
                 self._warn_outdated(name, retried.problem)
@@ -321,7 +335,8 @@ class RegistryMirror:
         """
         try:
             content = await self._fetch_manifest(reference, digest_in(pin) or reference.tag)
-            # Podman may know a multi-platform image only by the digest of one platform.
+            # Podman may know a multi-platform image only by the digest of one platform. A manifest for a single
+            # platform may therefore be only a part of what the tag stands for.
             is_single = read_document(ImageManifest, "its manifest", content).manifests is None
             if may_export and is_single and self.policy is PullPolicy.MISSING:
                 return _USE_OWN_COPY
@@ -335,10 +350,10 @@ class RegistryMirror:
     async def find_local(self, name: str) -> str:
         """Return `name@digest` for the runtime's copy, or else for the manifest that was last served, or else ""."""
         own = await self._own.tags.source.find_local(name)
-        known = self._store.digests.get(name)
+        last_served_digest = self._store.digests.get(name)
         if digest_in(own):
             return own
-        return with_digest(name, known) if known else known  # `known` is "" if no manifest was served
+        return with_digest(name, last_served_digest) if last_served_digest else ""
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Look up a tag. Return "" if the registry refuses, because the engine may have a login that works."""
@@ -391,7 +406,7 @@ class RegistryMirror:
         if (name := _repository_of(reference)) == BUILT_REPOSITORY:
             raise RegistryError("built images are in no registry")
         if (repository := self._repositories.get(name)) is None:
-            auth = await self._logins.login_for(name, None)
+            auth = await self._logins.login_for(name, auth=None)
             self._auths.add(auth)
             repository = self._repositories[name] = self._store.registries.repository(reference, auth)
             if len(self._repositories) > _REPOSITORIES_MAX:

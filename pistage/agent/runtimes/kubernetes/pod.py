@@ -3,7 +3,15 @@
 Each container runs Pistage's supervisor, which starts the commands. A link is one connection to a supervisor. It has
 either its own exec (as in `kubectl exec`), or a slot in a channel, which is an exec that carries several links. The
 supervisor stops its commands when the pod's lease expires, so the agent must keep renewing the lease. A link runs the
-supervisor's subcommand `attend`. `link.carry_out` sends any orders and then a ping, and waits for the reply.
+supervisor's subcommand `attend`. An order is a request to the supervisor, such as to kill the commands.
+`link.carry_out` sends any orders and then a ping, and waits for the reply.
+
+Kubernetes reports a `PodState`, in which these fields matter here:
+
+- `end` says why Kubernetes is terminating the pod, or is "". That is the "termination reason", whereas `_stop_reason`
+  is the message that this agent will report.
+- `over_disk_limit` names the containers whose disk limit has caused an eviction.
+- A container's `ended` is the kubelet's reason for its exit, and stays set after a restart. `ending` adds details.
 
 The lease has three times. `renewed_at` is when its last renewal began, and `heard_at` is when the pod last answered.
 At `over_at`, the pod's commands have certainly stopped, unless the lease is renewed before.
@@ -96,7 +104,7 @@ class RunningPod:
         self._is_to_kill = False  # whether to kill the commands, instead of only waiting for them to end
         self._is_deleted = False  # whether this agent deleted the pod
         self._stopped = asyncio.Event()
-        self._heartbeats = site.begin(self._keep_lease())
+        self._heartbeats = site.begin(self._keep_lease())  # None if the agent is shutting down
         self._watched.on_change = self._on_state_change
         self.name = name
         self.uid = uid
@@ -132,7 +140,8 @@ class RunningPod:
         async with self._lease.patience(SILENCE_S):  # a timeout, which also expires if the agent gives up on the pod
             is_direct = is_urgent or not self._has_channel
             streams = await self._execute(container, "attend") if is_direct else await self._open_slot(container)
-        link = self.make_link(streams, self._lease, partial(self._note_over, container), self.drop)
+        on_commands_ended = partial(self._note_over, container)
+        link = self.make_link(streams, self._lease, on_commands_ended, self.drop)
         self._links[link] = container
         first_ping = link.carry_out()
         await link.kept_after(first_ping)  # closes the link if the ping fails
@@ -224,7 +233,7 @@ class RunningPod:
             self._busy.discard(name)
             # An OOM kill does not end the pod. Callers learn of it through `was_oom`.
             if not container.is_oom and not termination_reason:
-                self._is_to_kill = True
+                self._is_to_kill = True  # Kubernetes is not terminating the pod, so nothing else stops its commands
                 self._end(f"its container {name} has ended ({container.ending})", expects_reason=True)
         self._check_stopped()
 
@@ -273,7 +282,8 @@ class RunningPod:
         except TimeoutError:
             self._lease.give_up()
             self._stopped.set()
-        if self._loop.time() >= self._lease.over_at:  # there is no timeout above if no container was busy
+        # If no container was busy, the block above ends at once, and so does not notice that the lease has expired.
+        if self._loop.time() >= self._lease.over_at:
             self._lease.give_up()
 
     async def _ask_for_end(self, container: str) -> None:
@@ -301,7 +311,7 @@ class RunningPod:
 
         `is_cut_off` is copied to the error. It means that the end of a command's output may be missing for good.
         """
-        if not self._stop_reason:
+        if not self._stop_reason:  # otherwise the earlier reason has decided already whether to kill the commands
             self._is_to_kill = True
         self._end(reason)
         await self._stopped.wait()
@@ -315,7 +325,9 @@ class RunningPod:
                 while self._expects_reason and not self._is_explained():
                     await self._watched.wait(_REASON_S)
         state = await self._last_state()
-        if state and state.end and self._expects_reason and not self._is_deleted:
+        # After the agent's own deletion, `state.end` could merely describe that deletion.
+        may_be_stopped_by_kubernetes = self._expects_reason and not self._is_deleted
+        if may_be_stopped_by_kubernetes and state and state.end:
             self._stop_reason = state.end
         self._expects_reason = False
         return state
@@ -326,7 +338,9 @@ class RunningPod:
             reason = f"the task exceeded a disk limit: {state.end}; write less, or raise it in kubernetes_template"
             return ExecutionError(FailureClass.FAILURE, reason, is_cut_off=is_cut_off)
         reason = self._stop_reason
-        if state and state.over_disk_limit:  # a sidecar's limit applies to the whole pod if no other container has one
+        # Here the limit is that of a sidecar, which Pistage did not add. If no other container has a limit, Kubernetes
+        # applies it to the whole pod.
+        if state and state.over_disk_limit:
             reason += (
                 f"; the limit belongs to {', '.join(state.over_disk_limit)} (from kubernetes_template or a webhook)"
             )
@@ -336,6 +350,7 @@ class RunningPod:
         """Return the pod's final state, including the reason for an eviction.
 
         An evicted pod whose containers all exit with 0 has the phase `Succeeded`, and only an event shows the reason.
+        No event is looked for if the state already shows the cause: a deletion, or an exceeded disk limit.
         """
         state = self._watched.state
         api = self._namespace.api

@@ -11,7 +11,18 @@ call's "exports" are the outputs and artifacts of its members, under the names b
 
 - `use.chain` lists the names in each `call` or `dep` that leads to the calling file, outermost first.
 - `use.skipped(reason)` returns a copy of `use` in which everything is skipped, or `use` itself if `reason` is None.
+- `use.when` is the keyword at the top of the calling file, such as `failure`, if it has one.
+- `site` is the called file, and so becomes the `use` of the calls in that file.
 - `written_in(call, text)` records in a late expression the call in whose pipeline it was written.
+
+The attribute `late` has a different meaning on each class:
+
+- `Task.late` lists the task's late values.
+- `ConditionResult.late` is a `RuntimeString` if the condition is late, and `RuntimeString.late` is its text.
+- `Scope.late` has the names that late values may read, or is None if late values are not allowed.
+
+`Task.is_template` refers to the template item, whereas the function `is_template` tests a string for `{{ … }}`.
+`Task.deploys` names an environment, and is set by the key `deploys` or `retires`.
 """
 
 from __future__ import annotations
@@ -71,7 +82,7 @@ class CallPlanner(Frozen, kw_only=False):
         tasks = (
             self._plan_matrix(use, group, inner)
             if group.matrix
-            else self._plan_single(use, group, inner, use.call.name)
+            else self._plan_single(use, group, inner, called_by=use.call.name)
         )
         self._check_may_fail(use, group, tasks)
         return tasks
@@ -94,32 +105,37 @@ class CallPlanner(Frozen, kw_only=False):
                 use.definition.report.error(group.node, "conflicting-keys", message, "move it to the called tasks")
 
     def _plan_matrix(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
-        """Plan a call with a matrix. The calling task is derived from its first item, which has the same exports."""
+        """Plan a call with a matrix. The calling task is derived from its first item, which has the same exports.
+
+        `within` holds each item, followed by the tasks in that item.
+        """
         report = use.definition.report
         renderer = self.expander.renderer
-        if not renderer.reads(MATRIX, group.when):  # a skipped call must not evaluate its lists
+        # A skipped call must not evaluate its lists, so decide `when` first. That is impossible if it reads `.matrix`.
+        if not renderer.reads(MATRIX, group.when):
             use = use.skipped(self._decide_when(use, group).skip_reason)
         matrix, late_lists = matrix_of(group, use.scope, report, renderer)
-        legs, count = legs_of(matrix, {}) if matrix and not late_lists else ([], 0)
+        legs, count = legs_of(matrix, late={}) if matrix and not late_lists else ([], 0)
         self._check_values_are_passed(use, group)
         if not late_lists and count <= limits.PLANNED_ITEMS_MAX:
             # Plan every item now. Each evaluates its own conditions, so the calling task has no late values.
             if matrix and legs:
-                for message in merged_items(matrix, {}):
+                for message in merged_items(matrix, late={}):
                     report.warn(group.node, "merged-items", message, "add a field that tells them apart, such as an id")
-            members = self._items(use, group, inner, legs)
-            task = replace(members[0], late=(), skip_reason=_common_skip(members, inner.name))
+            within = self._items(use, group, inner, legs)
+            first_item = replace(within[0], late=(), skip_reason=_common_skip(within, inner.name))
         else:
             # Plan one template. The calling task keeps the matrix and the condition, to evaluate them during the run.
             verdict = self._decide_when(use, group)
-            members = self._templates(use, group, inner)
+            within = self._templates(use, group, inner)
             expressions = (*late_lists, *_conditions(verdict))
             late = (replace(one, text=written_in(use.call.name, one.text)) for one in expressions)
-            task = replace(members[0], matrix=matrix, late=tuple(late), when=verdict.when or members[0].when)
-        task = _as_calling_task(task, use, group, inner, members, computed=matrix.computed if matrix else ())
+            first_item = replace(within[0], matrix=matrix, late=tuple(late), when=verdict.when or within[0].when)
+        computed = matrix.computed if matrix else ()  # the lists that count as varying even if they have one value
+        task = _as_calling_task(first_item, use, group, inner, within, computed=computed)
         # The calling task now has the `when`, so its items get the default.
-        members = [replace(one, when=When.SUCCESS) if one.called_by == task.name else one for one in members]
-        return [task, *members]
+        within = [replace(one, when=When.SUCCESS) if one.called_by == task.name else one for one in within]
+        return [task, *within]
 
     def _check_values_are_passed(self, use: CallSite, group: TaskSource) -> None:
         """Warn about a matrix whose items would all be equal, because a called pipeline does not see `.matrix`."""
@@ -156,22 +172,21 @@ class CallPlanner(Frozen, kw_only=False):
             paths = None if item_entry.is_unknown else _paths_of(use, group, inner, leg)
             item = replace(inner, name=name, paths=paths)
             with_values = replace(use, scope=replace(use.scope, entries={MATRIX: item_entry, **use.scope.entries}))
-            tasks += self._plan_single(
-                with_values, replace(group, may_fail=leg.may_fail), item, inner.name, dumps(leg.values)
-            )
+            item_source = replace(group, may_fail=leg.may_fail)
+            tasks += self._plan_single(with_values, item_source, item, called_by=inner.name, values=dumps(leg.values))
         return tasks
 
     def _templates(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
         """Plan the item that the state machine copies once the values of the matrix are known."""
         item = replace(inner, name=f"{inner.name}:{TEMPLATE_LABEL}", is_template=True)
-        tasks = self._plan_single(use, replace(group, when=None, may_fail=False), item, inner.name)
+        tasks = self._plan_single(use, replace(group, when=None, may_fail=False), item, called_by=inner.name)
         for task in tasks:
             if task.skip_reason is not None:
                 continue
             refused = {
                 "'deploys' or 'retires'": task.deploys,
                 "'paths' or 'changed'": task.name in self.graph.paths or task.name in self.graph.with_changed,
-                "such items too": task.call and task.matrix,
+                "such items too": task.call and task.matrix,  # a nested call whose items are made during the run
             }
             for what, is_used in refused.items():
                 if is_used:
@@ -194,7 +209,8 @@ class CallPlanner(Frozen, kw_only=False):
         use = use.skipped(of_caller.skip_reason)
         definition = self.expander.library.pipeline_of(group.call.dep, report, use.chain, group.call.remote)
         self.sizes.add_call(definition, (*use.chain, name), report, group.node)
-        of_callee = ConditionResult()  # the `when` at the top of the called file
+        # The `when` at the top of the called file. Its keyword goes to the members, and not to the calling task.
+        of_callee = ConditionResult()
         members = []
         is_template_item = inner.is_template and not use.call.is_template  # as opposed to a call within a template
         if scope := self._scope(use, group, definition, reads_item=is_template_item):
@@ -254,14 +270,18 @@ class CallPlanner(Frozen, kw_only=False):
         return replace(scope, late=RuntimeNames(), has_given_text=use.scope.has_given_text)
 
     def _members(self, site: CallSite) -> list[Task]:
-        """Plan the called pipeline, and note whether it is isolated enough for the secrets that are bound to it."""
+        """Plan the called pipeline, and record an `ActionUse` for each of its tasks.
+
+        A secret can be bound to the called pipeline. The record says whether the caller passes in anything with which
+        it could get at such a secret. A task's `variants` are what its matrix jobs run, and each gets its own record.
+        """
         injected = self.expander.renderer.scripts.injected
         earlier_count = len(injected)
         action = site.chain[-1]
         tasks = self.plan_file(self, site) if site.definition.groups else self._plan_json(site)
         # Planning has appended the values from the caller that became code in the called pipeline.
         newly_injected = injected[earlier_count:]
-        # Describe what the caller passes in that breaks the isolation. It is "" if there is nothing.
+        # Describe what the caller passes in, or use "" if the called pipeline is isolated from it.
         if site.call.files:
             given = "'files'"
         elif newly_injected:
@@ -278,7 +298,7 @@ class CallPlanner(Frozen, kw_only=False):
         return tasks
 
     def _plan_json(self, site: CallSite) -> list[Task]:
-        """Plan a called file that is in the pipeline JSON dialect."""
+        """Plan a called file that is in the pipeline JSON dialect. Such a file has no `groups` (parsed tasks)."""
         definition = site.definition
         scope = replace(site.scope, late=None)  # its templates can read no task outputs or matrix variables
         parts = plan_pipeline(

@@ -8,7 +8,13 @@ These terms come from the module `approval_requests`:
 - The *starters* of a run are the users who caused it, for example by pushing. They are not independent approvers.
 - The *terms* of a request say who may decide it, and list the starters.
 - The *demands* are the approvers that the task's secrets and its environment require under their current rules.
-- A *review* updates the stored terms with the starters that have become known since, and returns the requirements.
+- A *review* adds the starters that have become known since the request to its stored terms. It returns the new terms,
+  the starters, and whether the task may need two approvers because a starter is unknown (`takes_two`).
+
+The terms come from the pipeline file, and an approver must satisfy both them and the demands. *Inputs* are the values
+that an approver enters with the decision.
+
+After a task's state has changed, `states.settle` queues or skips the tasks that depend on it, and updates the run.
 """
 
 from __future__ import annotations
@@ -49,12 +55,14 @@ _DECIDE: Final = """
 UPDATE approval SET state = ?, decided_at = ?, decided_by = ?, approver = ?, comment = ?, inputs = ?
 WHERE run_id = ? AND position = ? AND state = 'waiting'
 """
+# Records the first of two approvals. The request keeps waiting.
 _FIRST: Final = "UPDATE approval SET first_approver = ?, inputs = ? WHERE run_id = ? AND position = ?"
 # Expires a waiting approval if its time is over. ?1 is the current time, ?2 the run's id, and ?3 the task's position.
 _EXPIRE: Final = """
 UPDATE approval SET state = 'expired', decided_at = ?1
 WHERE run_id = ?2 AND position = ?3 AND state = 'waiting' AND until <= ?1 RETURNING task
 """
+# Selects the approvals in `:state` that hold back the runs of a fork's commit, which is the commit of `:run_id`.
 _OF_SAME_COMMIT: Final = f"SELECT run.id, position, task {approval_requests.OF_SAME_COMMIT}"
 _AGAIN: Final = "once the run has finished, pistage retry requests approval again"
 
@@ -67,10 +75,12 @@ def carry_out(tx: Transaction, command: c.ApprovalCommand) -> dict[str, object]:
 def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     """Apply a user's decision to approve or reject a task.
 
-    The first decision is final. A decision on whether a fork's commit may run applies to all runs of that commit.
+    Unless the decision is a repetition or is refused, it has one of three effects:
 
-    If one of the task's secrets has changed since approval was requested, the task is not approved. Approval is
-    requested again, and the field `change` of the result describes what changed.
+    1. If it is an approval, and one of the task's secrets has changed since the request, approval is requested again.
+       The field `change` of the result describes what changed.
+    2. If it is the first of two required approvals, it is recorded, and the task keeps waiting.
+    3. Otherwise it is final. A decision on whether a fork's commit may run applies to all runs of that commit.
 
     In the result, `is_new` is false if the command recorded no new decision, and `audited` has details for the audit
     log.
@@ -119,6 +129,8 @@ def _needs_second_approver(
     A "starter" is someone who caused the run. If a starter is unknown, the approver might be that person. Two people
     must then approve, so that at least one is independent. Since nobody knows which of the two is the independent one,
     both must approve the same inputs.
+
+    Raise PistageError `conflict` if the inputs differ, or while the Git provider may still report who pushed.
     """
     if tx.at < review.starters.awaited_until:
         raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in a few seconds")
@@ -161,13 +173,17 @@ def _approver(
 
     Raise PistageError `forbidden` if the caller may not make this decision.
     """
-    account = as_approver(account_of(tx.db, command.owner), is_strict=is_strict(tx.db, asked.project), at=tx.at)
+    stored_account = account_of(tx.db, command.owner)
+    # In a strict project, `as_approver` removes the single sign-on groups that have expired.
+    account = as_approver(stored_account, is_strict=is_strict(tx.db, asked.project), at=tx.at)
+    # The role is capped at `role_max`, the highest that the caller's credential allows.
     who = approver_of(command.owner, account, asked.project, command.role_max)
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, asked.terms)
     demands = approval_requests.demands_of(
         tx.db, TaskKey(command.run_id, asked.position, command.task), asked.project, terms
     )
-    has_human_users = approval_requests.has_people(tx.db)  # as opposed to only service accounts
+    # In a cluster without human users, the cluster token is exempt from the terms, though not from the demands.
+    has_human_users = approval_requests.has_people(tx.db)
     refusal = refusal_of(who, terms, demands, has_people=has_human_users)
     if refusal is not None:
         # If too few users can give this approval at all, the hint says so and tells what to do.
@@ -203,11 +219,11 @@ def _release(tx: Transaction, key: TaskKey) -> None:
     tx.db.execute("UPDATE task SET reason = '' WHERE run_id = ? AND position = ?", key.id)
     is_deployment = deployments.note_approval(tx, key)  # the leader then decides whether the deployment may proceed
     if not is_deployment and not matrix.is_matrix(tx, key):
-        states.release_task(tx, key)
+        states.release_task(tx, key)  # queues it; a task that only holds back a fork's run succeeds at once
     states.settle(tx, key.run_id)  # also queues the jobs of a matrix
 
 
 def _cancel(tx: Transaction, key: TaskKey, reason: Reason) -> None:
     cancellation.cancel_matrix_jobs(tx, key, reason)
-    states.end_task(tx, key, State.PENDING, State.CANCELLED, reason)
+    states.end_task(tx, key, old=State.PENDING, new=State.CANCELLED, reason=reason)
     states.settle(tx, key.run_id)

@@ -3,8 +3,12 @@
 A call is a task that adds another pipeline's tasks to the run. These are its members, and have its position in
 `call_of`. If the call has a matrix, its members are "items" instead: each is one copy of the called pipeline.
 
-Like a matrix, a call stays pending while its members run. It is open once the leader has evaluated its condition.
-`call.id`, in query parameters, is the pair of the run's id and the call's position.
+Like a matrix, a call stays pending while its members run. It is open once the leader has evaluated its condition, and
+only then does `end_of` apply to it.
+
+A task's position is its number within its run. `call.id`, in query parameters, is the pair of the run's id and the
+call's position. The column `may_fail` is 1 if the task itself may fail, 2 if only its call may fail, and otherwise
+NULL. So `may_fail IS 1` selects the tasks whose failure does not fail their call.
 """
 
 from __future__ import annotations
@@ -35,7 +39,8 @@ CALL_NAME: Final = "(SELECT name FROM task AS call WHERE call.run_id = task.run_
 #: Selects the name of each called task of a run, and the name of its call.
 CALLERS: Final = f"SELECT name, {CALL_NAME} FROM task INDEXED BY task_called WHERE run_id = ? AND call_of IS NOT NULL"
 #: SQL expression: the position of a task, given the run's id as ?1 and an expression for the task's name as `{0}`.
-#: Called tasks are searched first, because only their names have an index.
+#: The first SELECT is fast, because the names of called tasks have an index. The second scans the run's tasks, and is
+#: evaluated only if the first finds nothing.
 POSITION_OF: Final = """COALESCE(
   (SELECT position FROM task INDEXED BY task_called WHERE run_id = ?1 AND name = {0} AND call_of IS NOT NULL),
   (SELECT position FROM task WHERE run_id = ?1 AND name = {0} LIMIT 1))"""
@@ -49,8 +54,10 @@ _ENDS: Final = f"""
 SELECT name, IIF(may_fail IS 1 AND state IN ('failed', 'lost'), 'succeeded', state), reason, is_skip_planned
 {_MEMBERS} AND leg_of IS NULL ORDER BY finished_at, position
 """
-# An item's `late_state` is 'waiting' until it may start. It is then 'due' until the leader has evaluated the item's
-# runtime expressions, and 'known' afterwards. In both of these states, a pending item counts as in progress.
+# The `late_state` of a pending item goes through these values:
+# 1. 'waiting': it may not start yet.
+# 2. 'due': it has started, and the leader has yet to evaluate its runtime expressions.
+# 3. 'known': these are evaluated. Like a 'due' item, it counts as in progress.
 # In `_PENDING_ITEMS`, ?3 is the `late_state` to select, and ?4 is the maximum number of items.
 _PENDING_ITEMS: Final = (
     f"SELECT position, name {_MEMBERS} AND state = 'pending' AND late_state = ?3 ORDER BY position LIMIT ?4"
@@ -58,9 +65,10 @@ _PENDING_ITEMS: Final = (
 _STARTED_ITEMS: Final = f"SELECT COUNT(*) {_MEMBERS} AND state = 'pending' AND late_state IN ('due', 'known')"
 _FAILED_ITEM: Final = f"SELECT name {_MEMBERS} AND state = 'failed' AND may_fail IS NOT 1 ORDER BY position LIMIT 1"
 # Makes a task a member of a call. ?1 is the run's id, ?2 is the task's position, and ?3 is the call's name.
-# - If the call is being cancelled, the task inherits the reason and the deadline for cleanup.
-# - The column `may_fail` is 1 if the task itself may fail, 2 if only its call may fail, and NULL otherwise.
-# - In the subquery, `task.may_fail` belongs to the member. All other columns belong to the call.
+# The subquery reads the call's row, which `POSITION_OF` finds by name. From that row, the member gets:
+# - The call's position, as `call_of`.
+# - The reason and the deadline for cleanup, which are set if the call is being cancelled.
+# - A `may_fail` of 2 if the call may fail, unless the member has a value of its own (`task.may_fail`).
 _LINK: Final = f"""
 UPDATE task SET (call_of, cancel_reason, cleanup_until, may_fail) = (
   SELECT position, cancel_reason, cleanup_until, COALESCE(task.may_fail, IIF(may_fail, 2, NULL))
@@ -69,7 +77,8 @@ WHERE run_id = ?1 AND position = ?2
 """
 # A call shares two columns with a matrix: `legs_max` holds its `max_parallel`, and `fails_fast` its `fail_fast`.
 _MARK_AS_CALL: Final = "UPDATE task SET call_kind = ?, legs_max = ?, fails_fast = ? WHERE run_id = ? AND position = ?"
-# The calls of a run whose items are created during the run, from a matrix.
+# Selects the calls whose items are created during the run, ordered by position. Only those still have a matrix in their
+# JSON, `spec`. Every call has a `legs_max`, but SQLite uses the partial index only if the query repeats its condition.
 _EXPANDED: Final = """
 SELECT name, position, needs FROM task INDEXED BY task_matrix
 WHERE run_id = ? AND legs_max IS NOT NULL AND call_kind = 'items' AND json_type(spec, '$.matrix') = 'object' ORDER BY 2
@@ -84,7 +93,8 @@ def link(tx: Transaction, run_id: str, tasks: Iterable[tuple[int, Task]]) -> Non
             tx.db.execute(_LINK, (run_id, position, task.called_by))
         if (call := task.call) is not None:
             kind = CallKind.ITEMS if call.has_items else CallKind.TASKS
-            tx.db.execute(_MARK_AS_CALL, (kind, call.max_parallel or limits.LEGS_MAX, call.fail_fast, run_id, position))
+            max_parallel = call.max_parallel or limits.LEGS_MAX  # by default, as many as a matrix can have
+            tx.db.execute(_MARK_AS_CALL, (kind, max_parallel, call.fail_fast, run_id, position))
 
 
 def callers_in(tx: Transaction, run_id: str) -> dict[str, str]:
@@ -136,7 +146,7 @@ def end_of(tx: Transaction, call: TaskKey, kind: str) -> tuple[State, Reason | s
     if failed and kind == CallKind.ITEMS:
         names = [one.name for one in failed[:_NAMED_MAX]]
         return State.FAILED, ReasonCode.ITEMS_FAILED.of(names=names, more=len(failed) - len(names), total=len(members))
-    if failed:
+    if failed:  # the reason names the first member that failed, and includes that member's reason
         return State.FAILED, task_ended(tx.db, failed[0].name, failed[0].reason)
     cancelled = [one for one in members if one.state == State.CANCELLED]
     if cancelled:
@@ -149,15 +159,18 @@ class _EndedMember(NamedTuple):
 
     name: str
     state: str
-    reason: str
+    reason: str  # as it is stored; `loaded_reason` decodes it
     is_skip_planned: int  # not 0 if the member was skipped in a way that does not block its dependents
 
 
 def _end_without_failure(tx: Transaction, members: Sequence[_EndedMember]) -> tuple[State, Reason | str]:
     """Return the end of a call whose members have each succeeded or been skipped.
 
-    The call is skipped if all members were skipped. It is also skipped if a rollback, which repeats only part of a run,
-    has left out a member that blocks its dependents. The call must then block its own dependents too.
+    The call succeeds, except that it is skipped in two cases:
+
+    - A rollback, which repeats only part of a run, has left out a member (`ROLLBACK_ONLY`), and that skip keeps the
+      member's dependents from running. The call's dependents must then not run either.
+    - All members were skipped.
     """
     skipped = [one for one in members if one.state == State.SKIPPED]
     reasons = [loaded_reason(tx.db, one.reason) for one in skipped]
@@ -179,13 +192,13 @@ def drop_stale_items(tx: Transaction, run_id: str, kept: Collection[str]) -> Non
 
     A call can make its items from a list that another task outputs. If that task runs again, the list may change, so
     the items must be made anew. `kept` names the tasks whose results the retry keeps. If one of them is within the
-    call, the tasks that produced the list do not run again, and the call's items stay.
+    call, the call's items stay: that task depends on the list, so it would not be kept if the list were made anew.
     """
     for name, position, needs in tx.db.execute(_EXPANDED, (run_id,)).fetchall():
         call = TaskKey(run_id, position, name)
-        within = tasks_within({name}, callers_in(tx, run_id))
-        if within.isdisjoint(kept):
+        names_within = tasks_within({name}, callers_in(tx, run_id))
+        if names_within.isdisjoint(kept):
             stale = [(run_id, one) for one in sorted(positions_within(tx, call))]
             tx.db.executemany("DELETE FROM task_values WHERE run_id = ? AND position = ?", stale)
             tx.db.executemany("DELETE FROM task WHERE run_id = ? AND position = ?", stale)
-            set_needs(tx, call, [one for one in json.loads(needs) if one not in within])
+            set_needs(tx, call, [one for one in json.loads(needs) if one not in names_within])

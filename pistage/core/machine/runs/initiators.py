@@ -14,7 +14,8 @@ Accounts are mapped to users. An account that maps to no user is a "stranger".
 
 `Causes` has one "span" for each change of a ref from one commit to another. The Git provider may report the pushes of
 a span late, so `pushes.trace_causes` adds those that are known by now. `is_traced` means that the pushes of all spans
-are known. `has_gap` means that there were further pushes, which can no longer be identified.
+are known. `has_gap` means that there were further pushes, which can no longer be identified. `lacks_authors` means that
+the authors of merged pull requests are still missing, and `awaited_until` is how long to wait for the provider.
 
 All masters must decide alike, so a newer rule applies only from the command version that introduced it. Each constant
 in `versions` is named after one feature of its version, which need not be the rule that it guards here.
@@ -58,11 +59,14 @@ FROM run JOIN schedule ON schedule.project = run.project WHERE run.id = ? AND sc
 # For example, run A (the "original") deployed a release, run B rolls back to it, and run C retries B. The `retry_of` of
 # C is B, and that of B is A. `chain` starts at ?1 = C and follows `retry_of` up to B, the first rollback run.
 #
-# `is_first` marks B. The column `age` is not a duration but a deployment's id: B's deployment has its own id there, and
+# `is_first` marks B. `deployment.age` is not a duration but a deployment's id: B's deployment has its own id there, and
 # its retries keep that value.
 #
-# The result has the owners of each run in the chain. The third column is the original run's id in the row of B, and
-# NULL in the others. There are no rows unless the task succeeded in the original run.
+# 1. The first SELECT yields the run ?1, if it has a deployment that is a rollback.
+# 2. The SELECT after UNION adds the rollback run that a row retries, unless that row is B already.
+# 3. The main SELECT returns the owners of each run in the chain. Its third column is A's id in the row of B, and NULL
+#    in the others.
+# 4. EXISTS reads `chain` anew, to get from B to A's task at ?2. There are no rows unless that task succeeded.
 _ROLLBACK: Final = """
 WITH RECURSIVE chain (retry_of, owner, known_by, is_first) AS (
   SELECT retry_of, owner, known_by, age = deployment.id FROM run
@@ -80,9 +84,10 @@ _EARLIER_APPROVAL: Final = """
 SELECT approver, terms FROM approval WHERE run_id = ?3 AND position = ?2 AND state = 'approved' AND inputs = '{}'
 AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND position = ?2 AND is_rollback)
 """
-# Stores the creators of a schedule: its owner, and the other users who have seen that owner's credential. Nothing needs
-# to be stored if there are no such users and the run has the same owner. The parameters are the creators as JSON, the
-# run, the schedule's owner, and whether there are such other users.
+# Stores a schedule's creators in one of its runs: the schedule's owner, and the other users who have seen that owner's
+# credential. The parameters are the creators as JSON, the run's id, and two that test whether the run lacks a creator:
+# - `owner != ?`: the run's owner is not the schedule's owner.
+# - The last `?`: true if other users have seen the credential.
 _ADD_CREATORS: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND (owner != ? OR ?)"
 
 
@@ -119,7 +124,7 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     git: GitFacts | None = codec.from_json_or_none(GitFacts, facts) if facts else None
     if git is not None and (is_of_fork or kind in {Starter.REPOSITORY, Starter.SCHEDULE}):
         logins = _logins_of(git, is_of_fork=is_of_fork)
-        names = logins  # they replace the owners, who may only have added the repository
+        names = logins  # they replace all names from the run's row, whose users may only have added the repository
     if (causes := causes_of(db, run_id)) is None:
         return Starters(frozenset(names - {""}))
     at_provider = _starters_at_provider(db, causes, git, logins, at=at, is_of_fork=is_of_fork)
@@ -134,26 +139,37 @@ def _starters_at_provider(
     `logins` are those that the run's event names. For a fork, that is only the pull request's author. The other
     accounts that pushed are then ignored, so the result is complete and no report from the provider is awaited.
     """
-    accounts = list(causes.accounts)
+    pushers = list(causes.accounts)
     if is_of_fork:
-        accounts = [one for one in accounts if one.login.lower() in logins]
-    # The authors of merged pull requests may count too (`_do_authors_count`). After a bot's merge, they are added
-    # before the search for strangers, so that an author who matches no user becomes one. Adding them twice is harmless.
-    is_of_bot = pushes.has_service_account(db, causes.forge_url, accounts)
-    if is_of_bot and command_version(db) >= versions.POSITIVE_ANSWERS_SINCE:
-        accounts += causes.authors
-    unmatched = _unmatched(db, causes, accounts)
-    unknown = "" if is_of_fork else _why_incomplete(git, causes, unmatched)
-    if _do_authors_count(causes, at, is_of_bot=is_of_bot, is_incomplete=bool(unknown)):
-        accounts += causes.authors
+        pushers = [one for one in pushers if one.login.lower() in logins]
+    is_of_bot = pushes.has_service_account(db, causes.forge_url, pushers)
+    strangers = _strangers_of(db, causes, pushers, is_of_bot=is_of_bot)
+    unknown = "" if is_of_fork else _why_incomplete(git, causes, strangers)
+
+    do_authors_count = _do_authors_count(causes, at, is_of_bot=is_of_bot, is_incomplete=bool(unknown))
+    accounts = [*pushers, *causes.authors] if do_authors_count else pushers
     users = _users_by_alias(db, causes, logins, accounts)
     for account in accounts:
         users |= _users_of(db, causes, account)
+
     # A user can rule out being one of the strangers (`are_other_than`). That helps only if nothing else is unknown.
-    is_more_unknown = bool(_why_incomplete(git, causes, strangers=()))
-    strangers = () if is_more_unknown else unmatched
-    awaited_until = 0 if is_of_fork else causes.awaited_until
-    return Starters(frozenset(users), unknown=unknown, awaited_until=awaited_until, causes=causes, strangers=strangers)
+    is_nothing_else_unknown = not _why_incomplete(git, causes, strangers=())
+    return Starters(
+        frozenset(users),
+        unknown=unknown,
+        awaited_until=0 if is_of_fork else causes.awaited_until,
+        causes=causes,
+        strangers=strangers if is_nothing_else_unknown else (),
+    )
+
+
+def _strangers_of(
+    db: sqlite3.Connection, causes: Causes, pushers: Sequence[ForgeAccount], *, is_of_bot: bool
+) -> tuple[ForgeAccount, ...]:
+    """Return the strangers among `pushers` and, after a bot's merge, among the authors of the merged pull requests."""
+    if is_of_bot and command_version(db) >= versions.POSITIVE_ANSWERS_SINCE:
+        return _unmatched(db, causes, [*pushers, *causes.authors])
+    return _unmatched(db, causes, pushers)
 
 
 def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> Starters | None:
@@ -201,7 +217,7 @@ def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:
     if text is not None:
         return pushes.trace_causes(db, codec.from_json(Causes, text))
     if repository_id is not None:  # the run was created before the upgrade
-        return pushes.of_last_push(db, repository_id, ref, commit, at)
+        return pushes.of_last_push(db, repository_id, ref, commit, at)  # earlier pushes cannot be traced any more
     return Causes(has_gap=True) if kind == Starter.WEBHOOK else None
 
 
@@ -239,6 +255,7 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
         creators = codec.canonical_json(credential_holders(owner, known_by))
         tx.db.execute(_ADD_CREATORS, (creators, run_id, owner, known_by is not None))
         return
+    # Two sets of pushes count: those that brought the run's commit to its ref, and those that declared the schedule.
     of_commit = pushes.of_commit(tx.db, repository_id, ref, commit, tx.at)
     if schedule_causes is None:  # it is unknown who pushed the declaration
         of_declaration = replace(of_commit, has_gap=True)
@@ -250,7 +267,8 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
 def note_manual_start(tx: Transaction, run_id: str) -> None:
     """Record that the accounts which pushed a manual run's commit are among those who caused the run.
 
-    Like the user who started the run, these accounts then cannot be the run's independent approver.
+    Like the user who started the run, these accounts then cannot be the run's independent approver. `of_past_commit`
+    finds them even if the ref has moved on to another commit.
     """
     _, _, repository_id, ref, commit, _ = tx.db.execute(_CAUSES, (run_id,)).fetchone()
     note_causes(tx, run_id, pushes.of_past_commit(tx.db, repository_id, ref, commit))
@@ -291,6 +309,7 @@ def _users_by_alias(
 
 
 def _users_of(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> frozenset[str]:
+    """Return all users who might own an account. Similar and former names match too, so there may be too many."""
     return users_of(db, forge_url=causes.forge_url, account_id=account.id, login=account.login)
 
 
@@ -299,7 +318,8 @@ def _is_known(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> 
 
     A user whose name matches does not count if they are linked to a different account at that provider.
     """
-    # Older masters use the looser match of `users_of`, and all masters must decide alike.
+    # `owners_of` requires a linked account, or a name that is exactly the login. Older masters use `users_of`, which
+    # also accepts similar and former names, and all masters must decide alike.
     find = owners_of if command_version(db) >= versions.POSITIVE_ANSWERS_SINCE else users_of
     return any(
         not has_other_account(db, user, forge_url=causes.forge_url, account_id=account.id, login=account.login)
@@ -329,7 +349,8 @@ def _unknown_closer(git: GitFacts | None) -> str:
     """Return an explanation if the run is for a closed pull request whose closer is unknown, or else ""."""
     if git is None or git.event is not GitEvent.PULL_REQUEST_CLOSED or git.pull_request is None:
         return ""
-    return "" if git.pull_request.is_merged and git.sender else "it is not known who closed the pull request"
+    is_merged_by_known_account = git.pull_request.is_merged and git.sender
+    return "" if is_merged_by_known_account else "it is not known who closed the pull request"
 
 
 def _unknown_text(causes: Causes, strangers: list[str]) -> str:

@@ -8,8 +8,11 @@ A "stop" is a request to end the attempt early, such as a cancellation or a time
 a stop. A step is recognized as a cleanup step by its `cases`: its own `when` condition and those of its enclosing
 blocks.
 
+Two places decide to skip a step. This module evaluates its `when`. `StepRunner.run` then reports the skip, and also
+skips a step that a stop no longer allows to start. So `run` is called for every step, even a skipped one.
+
 After an agent restart, the tree is walked again from its beginning. A step may therefore have begun or ended before
-the walk reaches it.
+the walk reaches it. A skipped step has ended without having begun.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from pistage.core.plans.plan import Block, Node, Step, When
 class AttemptWalk:
     """Runs the sequences and parallel blocks of an attempt's steps. Each instance is used once.
 
-    `steps` runs single steps and knows their progress. `brake.stop` is the attempt's stop, or None if it has none.
+    `steps` runs single steps and knows their progress. `brake` knows the attempt's stop, if there is one.
     `holds` tracks the steps that are paused for debugging.
     """
 
@@ -61,8 +64,9 @@ class AttemptWalk:
                 has_failed = has_failed or has_paused_step_failed or _has_any_failed(background)
                 # Only steps that follow other work count as cleanup: a first step with `when: always` is stopped like
                 # any other.
-                child_cases = cases | {child.when} if has_begun else cases
+                child_cases = (cases | {child.when}) if has_begun else cases
                 child_run = self._node(child, child_cases, has_failed=has_failed)
+                # An `async` step that ended before a restart is awaited, so that later steps see its result at once.
                 if child.is_async and not self._steps.has_ended(child):
                     background.append(group.create_task(child_run))
                 elif not await child_run:
@@ -76,8 +80,9 @@ class AttemptWalk:
         `children[index]` is that next step, or group of steps. There is no delay if a previous agent process already
         started it or a later item of `children`.
 
-        Return whether the wait revealed a failure: the pause of an earlier step in the sequence ended without a resume.
-        That step counts as failed, even if it is a background (`async`) step that has not finished yet.
+        A step is paused because it has failed, and it stays failed unless a user resumes it. Return whether the pause
+        of an earlier step in the sequence has ended without a resume (`is_left_to_fail`). That step counts as failed,
+        even if it is a background (`async`) step that has not finished yet.
         """
         if self._holds is None or not self._holds.is_pausing:
             return False
@@ -90,7 +95,8 @@ class AttemptWalk:
         """Run or skip a step or a block, and return whether later steps may treat it as a success."""
         reason = self._reason_to_skip(node.when, has_failed=has_failed)
         if reason is not None and self._is_skipped_only_by_stop(node, has_failed=has_failed):
-            # Record that the stop affected a step. Otherwise a timeout between two commands would count as success.
+            # Record that the stop affected a step. If a timeout falls between two steps, no step fails and the rest
+            # are merely skipped, so the attempt would otherwise count as a success.
             self._steps.note_stop()
         match node:
             case Step():
@@ -102,7 +108,8 @@ class AttemptWalk:
             case Block():
                 if await self.through(node, cases):
                     return True
-                return node.may_fail and self._steps.excuse(node)  # `excuse` discards the failures, if it may
+                # `excuse` discards the block's failures and returns True, unless a step in it was stopped or lost.
+                return node.may_fail and self._steps.excuse(node)
 
     def _is_skipped_only_by_stop(self, node: Node, *, has_failed: bool) -> bool:
         """Return whether the skipped `node` would have run if the attempt had not been stopped."""
@@ -113,7 +120,10 @@ class AttemptWalk:
         return is_condition_met and self._steps.is_due(node)
 
     def _reason_to_skip(self, when: When, *, has_failed: bool) -> str | None:
-        """Return why a step or a block with the condition `when` is skipped, or None if it runs."""
+        """Return why the condition `when` skips a step or a block, or None if the condition is met.
+
+        A cancellation alone gives None, because `StepRunner.run` does the skipping in that case.
+        """
         stop = self._stops.stop
         # A probe is an attempt that checks a condition for which its task waits. "Not yet" is not a failure.
         if stop is None and when is When.FAILURE and self._steps.has_answered_not_yet:

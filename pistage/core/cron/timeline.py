@@ -7,8 +7,13 @@ daily schedule has one period for each date. Instants are milliseconds UTC.
 For example, a daily schedule ran on Monday at 06:00, and is then changed to 18:00. Monday's 18:00 is dropped, because
 that date has its period already. The next period reaches from Monday 06:00 to Tuesday 18:00.
 
-Throughout this file, `left` and `right` are the stored periods before and after a gap, or None where there is none. A
-daily time is the scheduled time of a date on which the expression fires exactly once.
+Terms in this file:
+
+- A "gap" is the time between two stored periods. `left` and `right` are the stored periods before and after it, or None
+  where there is none. Only the method `gaps` uses the word more widely, for failed runs too.
+- A "hole" is time that would belong to no period at all. The periods at the edges of a gap are adjusted to avoid one.
+- A "daily time" is the scheduled time of a date on which the expression fires exactly once. A period is "daily" if its
+  own expression has such a time on its date. This includes the periods of a weekly schedule.
 
 A stored period keeps the date that it got in the schedule's zone back then. After a change of zone, `period.day` can
 therefore differ from the date that the current zone gives for the period's end.
@@ -180,13 +185,13 @@ class Timeline:
 
         Only periods that end in (`after`, `until`] are included.
         """
-        before, end = self.recurrence.bounds(first, last)
-        start = bisect_left(self.stored, max(after, before - DRIFT_MS), key=lambda one: one.nominal)
-        for index in range(start, len(self.stored) + 1):
+        dates_start, dates_end = self.recurrence.bounds(first, last)
+        first_index = bisect_left(self.stored, max(after, dates_start - DRIFT_MS), key=lambda one: one.nominal)
+        for index in range(first_index, len(self.stored) + 1):
             left, right = self._neighbors(index)
-            if left is not None and left.nominal > min(until, end + DRIFT_MS):
+            if left is not None and left.nominal > min(until, dates_end + DRIFT_MS):
                 return
-            in_gap = self._divide(left, right, max(after, before), min(until, end))
+            in_gap = self._divide(left, right, after=max(after, dates_start), until=min(until, dates_end))
             found = chain(in_gap, [right] if right else [])
             yield from (one for one in found if first <= one.day <= last and after < one.nominal <= until)
 
@@ -194,20 +199,26 @@ class Timeline:
         """Return the time interval and date that the schedule's run at `time` should cover.
 
         This is for runs that the schedule starts on its own, not for backfills of past dates. Return None if other runs
-        already cover that date or interval.
+        at other times already cover that date or interval. If `time` itself has a run, return its stored period.
         """
         day = self.recurrence.date_of(time)
         period = next(self.periods(day, day, after=time - 1, until=time), None)
         left, _ = self._neighbors(bisect_left(self.stored, time, key=lambda one: one.nominal))
         if period is None or period.run_id or left is None:
             return period
-        follows_hole = left.nominal < period.since
+        if self._follows_times_never_due(period, left) and not _has_missed_date(left, before=day):
+            # Extend the period back to the last run. After a missed date, this would hide that a run is missing.
+            return replace(period, since=left.nominal)
+        return period
+
+    def _follows_times_never_due(self, period: Period, left: Period) -> bool:
+        """Return whether there are periods between `left` and `period` only from before the expression was set.
+
+        The current expression gives those periods, but they could not have had a run.
+        """
+        has_periods_between = left.nominal < period.since
         starts_before_change = period.since <= self._retimed_at
-        if not (follows_hole and starts_before_change) or left.recurrence == self.recurrence:
-            return period
-        # The schedule changed after the last run, so the new expression's earlier times were never due. Extend this
-        # run's period back over them, unless the old expression missed a date.
-        return period if _has_missed_date(left, before=day) else replace(period, since=left.nominal)
+        return has_periods_between and starts_before_change and left.recurrence != self.recurrence
 
     def add(self, period: Period) -> None:
         """Add `period`, the time interval of a run that is about to be created, to the schedule's history.
@@ -234,7 +245,8 @@ class Timeline:
             # Look at the stored period `right`, and then at the time without runs before it. Either may be None.
             for one in filter(None, (right, self._uncovered(left, right, after, until))):
                 if found and _can_merge(one, found[-1]):
-                    found[-1] = replace(one, nominal=found[-1].nominal)
+                    later = found[-1]
+                    found[-1] = replace(one, nominal=later.nominal)  # from the start of `one` to the end of `later`
                 elif one.state not in _SETTLED and one.nominal <= until:
                     if len(found) == count:
                         return found[::-1]
@@ -269,21 +281,25 @@ class Timeline:
         gap_end = right.since if right else END
         if gap_start >= gap_end:
             return
-        # A gap has three parts: an adjusted `head`, the regular periods in (start, stop], and an adjusted `tail`.
+        # A gap has three parts, each of which may be empty:
+        #
+        #     left | adjusted `head` | regular periods, which end in (start, stop] | adjusted `tail` | right
+        #          ^ gap_start       ^ head_end                                                      ^ gap_end
         head, start = self._start_of_gap(left, right) if left else ([], BEGINNING)
         tail, stop = self._end_of_gap(left, right, start, head) if right else ([], END)
         yield from self._chained(gap_start, head)
         head_end = head[-1].nominal if head else gap_start
 
-        def boundary(at: int) -> int:
-            """Return the last regular scheduled time up to `at`, or `head_end` if there is none."""
+        def last_period_end(at: int) -> int:
+            """Return the end of the last regular period up to `at`, or `head_end` if there is none."""
             time = self.recurrence.last_time(start, min(at, stop))
             return time if time > start else head_end
 
         times = self.recurrence.times(max(start, after), min(stop, until))
-        yield from self._chained(boundary(after), ((time, self.recurrence.date_of(time)) for time in times))
+        regular_ends = ((time, self.recurrence.date_of(time)) for time in times)
+        yield from self._chained(last_period_end(after), regular_ends)
         if tail:
-            yield from self._chained(boundary(stop), tail)
+            yield from self._chained(last_period_end(stop), tail)
 
     def _chained(self, since: int, ends: Iterable[tuple[int, date]]) -> Iterator[Period]:
         """Yield a period for each end and date in `ends`. They follow each other without holes from `since` on."""
@@ -355,11 +371,14 @@ class Timeline:
             stop = last - 1
         elif head:
             tail.insert(0, head.pop())
-        # `rest_day` is the date of the time that is left before `right`. It cannot be the date of a daily `right`,
-        # which has its one period. If it is later than the tail's last date, it gets a period of its own.
-        rest_day = min(local_day, right.day - _DAY) if _is_daily(right) else local_day
-        if not tail or (tail[-1].nominal < right.since and tail[-1].day < rest_day):
-            tail.append(_PeriodEnd(right.since, max(rest_day, left.day) if left else rest_day))
+        # A hole may remain between the tail and `right`. It belongs to the date on which `right` starts. But if `right`
+        # is daily, its own date cannot have a second period, so the hole belongs to an earlier date.
+        hole_day = min(local_day, right.day - _DAY) if _is_daily(right) else local_day
+        # A hole on a new date gets a period of its own. Otherwise `_ending_at` stretches the last period over it.
+        needs_own_period = not tail or (tail[-1].nominal < right.since and tail[-1].day < hole_day)
+        if needs_own_period:
+            day = max(hole_day, left.day) if left else hole_day  # dates must not go backwards after `left`
+            tail.append(_PeriodEnd(right.since, day))
         return _ending_at(tail, right.since), stop
 
     def _conflicts_with_right(
@@ -387,6 +406,7 @@ class Timeline:
         return displaced, stop
 
     def _daily_time(self, day: date) -> int | None:
+        """Return the current expression's daily time on `day`, or None. A one-time schedule has no daily times."""
         return None if self._is_once else _only_time(self.recurrence, day)
 
 
@@ -441,6 +461,7 @@ def _dates(first: date, last: date) -> Iterator[date]:
 
 
 def _is_daily(period: Period) -> bool:
+    """Return whether the period's own expression fires exactly once on its date, so that it covers that whole date."""
     return _only_time(period.recurrence, period.day) is not None
 
 

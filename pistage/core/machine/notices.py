@@ -3,6 +3,11 @@
 A notification is created in the same transaction as the event that causes it, so none can be lost. Each is a row of
 `delivery`. For missed occurrences of a schedule, the column `run_id` holds the id of the schedule.
 
+An "occasion" is a kind of event to which one can subscribe, such as `failed`. An "occurrence" is one scheduled time.
+
+`tx.deliveries` collects the keys of the changed notifications, which become part of the command's outcome. The module
+`failing_notices` records which destinations are currently failing.
+
 All masters must store the same rows, so a feature is used only once `command_version` shows that all of them have it.
 For example, `CHATS_SINCE` is the version that added notifications about fixed pipelines and missed occurrences.
 """
@@ -54,14 +59,17 @@ _RECEIVERS = "SELECT name, spec FROM receiver WHERE project = ? ORDER BY name"
 # `known_by` lists those users.
 _KNOWN_BY = "SELECT known_by FROM run WHERE id = ?1 UNION ALL SELECT known_by FROM schedule WHERE id = ?1"
 _RECEIVER_OWNER = "SELECT owner FROM receiver WHERE project = ? AND name = ?"
-# A corrupt row must neither prevent a run from finishing nor crash every master. The `notify` settings of a fork's
-# pipeline file are ignored until the run is approved.
+# Selects the fields of a run's `_Subject`. `SHORT_NAME` is its `short_name`. The last column is the plan's `notify`
+# entries, or NULL in two cases:
+# - The plan is corrupt. That must neither prevent a run from finishing nor crash every master.
+# - The run is for a fork's commit that has not been approved (`IS_UNAPPROVED`).
 _RUN_SUBJECT = f"""
 SELECT project, name, owner, repository_id, state, {SHORT_NAME},
   CASE WHEN json_valid(plan) AND NOT {IS_UNAPPROVED} THEN json_extract(plan, '$.notify') END
 FROM run WHERE id = ?
 """
 _IS_PARTIAL = f"SELECT 1 FROM run WHERE id = ? AND {IS_PARTIAL}"
+# A remote run (`pistage run --remote`) runs a user's uploaded working tree. It causes no notifications.
 _IS_REMOTE = f"SELECT 1 FROM run WHERE id = ? AND {IS_REMOTE}"
 _INSERT = """
 INSERT INTO delivery (run_id, position, project, pipeline, receiver, notify, state, tries, due_at, created_at, ended_at,
@@ -72,7 +80,7 @@ _LAST_POSITION = "SELECT COALESCE(MAX(position), 0) FROM delivery WHERE run_id =
 _SCHEDULE = "SELECT project, owner, repository_id FROM schedule WHERE id = ?"
 # Finds a run of a schedule whose scheduled time (`nominal`) is after the given time.
 _RUN_SINCE = "SELECT 1 FROM run WHERE schedule_id = ? AND nominal > ? LIMIT 1"
-# Whether none of a schedule's last three occurrences has started a run.
+# Whether none of a schedule's last three occurrences (`fire`) has started a run. SUM counts those without a run.
 _IS_STALLED = """
 SELECT SUM(run_id IS NULL) = 3 FROM (SELECT run_id FROM fire WHERE schedule_id = ? ORDER BY nominal DESC LIMIT 3)
 """
@@ -89,9 +97,10 @@ _OLDEST = """
 SELECT run_id, position FROM delivery WHERE state = 'waiting'
 ORDER BY created_at DESC, run_id DESC, position DESC LIMIT -1 OFFSET ?
 """
-# Like `_OLDEST`, but selects from the project that has the most, starting with its untrusted runs. Each project's
-# notifications are numbered, trusted and new ones first. If project A has three and B has one, the order is A1, B1, A2,
-# A3. With N = 3, the query selects A3.
+# Like `_OLDEST`, but shares the N places fairly between projects:
+# - ROW_NUMBER ranks each project's notifications by how much they deserve to stay: trusted runs first, then new ones.
+# - ORDER BY interleaves the projects by that rank. If A has three notifications and B has one, it gives A1, B1, A2, A3.
+# - OFFSET skips the N that stay. With N = 3, the query selects A3.
 _OLDEST_OF_FULLEST = """
 SELECT run_id, position FROM delivery LEFT JOIN run ON run.id = run_id WHERE delivery.state = 'waiting'
 ORDER BY ROW_NUMBER() OVER (
@@ -108,7 +117,8 @@ UPDATE delivery SET state = ?, tries = ?, due_at = ?, ended_at = ?, status = ?, 
 WHERE run_id = ? AND position = ? AND state = 'waiting' AND tries = ?
 """
 _REMOVED: Final = "its receiver was removed"
-_NO_PIPELINE: Final = ""  # a pipeline name to which no channel subscribes
+# Stands in for the name of a pipeline whose subscribers must not be notified. No channel subscribes to this name.
+_NO_PIPELINE: Final = ""
 
 
 def carry_out(tx: Transaction, command: c.NoticeCommand) -> dict[str, object]:
@@ -120,7 +130,7 @@ def carry_out(tx: Transaction, command: c.NoticeCommand) -> dict[str, object]:
             return delete(tx, command)
         case c.RecordTry():
             return record(tx, command)
-        case c.RecordTraced():
+        case c.RecordTraced():  # the events up to this one have been exported as traces
             meta.put(tx.db, {meta.TRACED_UNTIL: str(command.event_id)})
             return {}
         case c.ClearNoticeFailure():
@@ -139,6 +149,7 @@ def put(tx: Transaction, command: c.PutReceiver) -> dict[str, object]:
             f"there are {len(known)} receivers of notices; a project has at most {limits.RECEIVERS_MAX}",
             hint="remove some with pistage notification rm",
         )
+    # `sealed` is the channel's encrypted credentials, and `new_key` is their key if that is not stored yet.
     if command.sealed is not None:
         secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
     else:
@@ -260,8 +271,8 @@ def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None
         tx.db.execute(_EXTEND_MISSED, (codec.to_json(MissedTimes, both), schedule_id, previous_at))
         return
     if previous is not None:
-        has_run = tx.db.execute(_RUN_SINCE, (schedule_id, previous.last)).fetchone() is not None
-        if _is_in_quiet_time(tx.at - previous_at, has_run=has_run):
+        has_run_since = tx.db.execute(_RUN_SINCE, (schedule_id, previous.last)).fetchone() is not None
+        if _is_in_quiet_time(tx.at - previous_at, has_run=has_run_since):
             # During the quiet time, only a new stall is reported, and only to those who follow failures.
             is_newly_stalled = missed.is_stalled and not previous.is_stalled
             if not is_newly_stalled:
@@ -283,14 +294,20 @@ def forget_schedule(tx: Transaction, schedule_id: str) -> None:
 def _extended(previous: MissedTimes, missed: MissedTimes) -> MissedTimes:
     """Return the occurrences of `previous`, continued by those of `missed`."""
     # A count of None means too many to count. If either count is None, the total is None too.
-    total = previous.count and missed.count and previous.count + missed.count
+    if not previous.count:
+        total = previous.count
+    elif not missed.count:
+        total = missed.count
+    else:
+        total = previous.count + missed.count
     return replace(previous, last=missed.last, count=total)
 
 
 def _is_in_quiet_time(elapsed_ms: int, *, has_run: bool) -> bool:
     """Return whether it is too early to report missed occurrences again, `elapsed_ms` after the last notification.
 
-    The length of the quiet time depends on `has_run`: whether the schedule has started a run in the meantime.
+    If the schedule has started a run in the meantime (`has_run`), a miss is news, and the quiet time is an hour.
+    Otherwise the notification is only a reminder, and the quiet time is almost a day.
     """
     quiet_ms = limits.MISSED_QUIET_MS if has_run else limits.MISSED_REMINDER_MS
     return 0 <= elapsed_ms < quiet_ms
@@ -317,7 +334,7 @@ def _create(tx: Transaction, about: _Subject) -> None:
     receivers: dict[str, Receiver] = {name: receiver for name, receiver in read.items() if receiver is not None}
     subscribed_name = about.pipeline if _matches_by_name(tx, about) else _NO_PIPELINE
     due = list(_due(subscribed_name, about, receivers))
-    if command_version(tx.db) >= versions.OFFBOARDING_SINCE:
+    if command_version(tx.db) >= versions.OFFBOARDING_SINCE:  # block the addresses of users who have lost their role
         due = [replace(one, problem=one.problem or _stop_reason(tx, about, one.receiver)) for one in due]
     (last,) = tx.db.execute(_LAST_POSITION, (about.id,)).fetchone()
     missed = None if about.missed is None else codec.to_json(MissedTimes, about.missed)
@@ -410,7 +427,7 @@ def _stop_reason(tx: Transaction, about: _Subject, receiver: str | None) -> str:
     (known_by,) = tx.db.execute(_KNOWN_BY, (about.id,)).fetchone()
     holders = rows.credential_holders(about.owner, known_by)
     leaver = owners.first_without_role(tx, holders, about.project, Role.VIEWER)
-    return f"its address is from {leaver}, who has no role in the project any more" if leaver else leaver
+    return f"its address is from {leaver}, who has no role in the project any more" if leaver else ""
 
 
 def _give_up_excess(tx: Transaction) -> None:

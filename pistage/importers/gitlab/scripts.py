@@ -4,6 +4,9 @@ The shell code is matched with regular expressions, not parsed, so the results a
 `lines`, each of which is one item of the job's script and may contain newlines. A *read* is a use of a variable, such
 as `$A`. A *setting* is a command that gives it a value, such as `A=1` or `read A`. In `echo $A; B=1; echo $B`, only `A`
 is read before its first setting, so only `A` must come from outside the script.
+
+GitLab calls each of the `lines` a command, so `command_index` is an index into `lines`. `_COMMAND` finds the single
+shell commands within them. A *position* is an offset in the script, with its lines joined by newlines.
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ _VALUE: Final = r"""(?>(?:\$\([^)]*|`[^`]*`?|"(?:\\.|[^"\\])*"?|'[^']*'?|[^\s;&|
 #: `NAME=value` or `NAME+=value`. Group 1 is the name and group 2 the value.
 _ASSIGNMENT: Final = re.compile(rf"([A-Za-z_]\w{{0,99}})\+?=({_VALUE})")
 #: Finds commands: the end of each match is the start of a command. A command starts at the start of a line, after an
-#: operator such as `;` or a keyword such as `then`, or with the word `for`.
+#: operator such as `;` or a keyword such as `then`, or with the word `for`. The lookbehind rules out a keyword that is
+#: only the end of a longer word or path.
 _COMMAND: Final = re.compile(
     r"(?m)(?:^|[;&|(){`]|(?<![\w./-])(?:(?:if|while|until|then|do|else|let|export|readonly) |(?=for )))[ \t]*+(?=\w)"
 )
@@ -62,10 +66,11 @@ _NOT_SHELL: Final = re.compile(
 _QUOTED: Final = re.compile(r"""(\\.|"(?:\\.|[^"\\])*")|'[^']*'""", re.DOTALL)
 #: A command that may set any variable: `source`, `.`, `eval` or `export $(…)`.
 _SOURCES: Final = re.compile(r"(?m)(?:^|[;&])[ \t]{0,200}(?:source|\.|eval|export +\$\(\w+) ")
-#: Names that the container image may set, such as `JAVA_HOME`, although a GitLab project could set them too.
+#: Names that the container image may set, such as `JAVA_HOME`, although a GitLab project could set them too. The first
+#: alternative is any name with a lowercase letter, such as `http_proxy`.
 _MAY_COME_FROM_IMAGE: Final = re.compile(r".*[a-z].*|\w*PATH|\w+_(?:HOME|VERSION)|USER|TMPDIR|CC|CXX|GOROOT")
 #: Names that say where and as whom to log in. GitLab projects keep them beside the password.
-_LOGIN_SETTING: Final = re.compile(
+_LOGIN_NAME: Final = re.compile(
     r"(?:\w+_)?(?:USER|USERNAME|LOGIN|HOSTS?|SERVER|IP|AUTH|CERT|KUBE_?CONFIG|KEY_ID|CLIENT_ID|ACCOUNT_ID|PRIVATE_KEY\w+)"
 )
 _REGISTRY_LOGIN: Final = frozenset({"CI_REGISTRY_USER", "CI_REGISTRY_PASSWORD", "CI_DEPLOY_USER", "CI_DEPLOY_PASSWORD"})
@@ -81,7 +86,7 @@ class UnsetVariable(Enum):
     SECRET = auto()
     OPTIONAL = auto()  # the script handles its absence
     DOUBTFUL = auto()  # the image or a sourced file may set it, so it is checked when the script runs
-    MISSING = auto()
+    MISSING = auto()  # the script needs it, and no source for it is known
 
 
 class _UnsetRead(NamedTuple):
@@ -98,7 +103,9 @@ class _UnsetRead(NamedTuple):
     @property
     def protects_later_reads(self) -> bool:
         """Whether this read assigns the variable (`${A:=1}`, `A="$A x"`) or tests it (`-n "$A"`)."""
-        return self.handling.endswith("=") or self.handling.startswith(("-n", "-z"))
+        is_assignment = self.handling.endswith("=")  # `=`, `:=` or `+=`
+        is_test = self.handling.startswith(("-n", "-z"))
+        return is_assignment or is_test
 
 
 def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tuple[str, UnsetVariable, int]]:
@@ -110,6 +117,7 @@ def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tu
     # The index of the first command that may set any variable, or an index past the end if there is none.
     sourced_at = next((at for at, line in enumerate(lines) if _SOURCES.search(line)), len(lines))
     for name, reads in _reads_before_setting(lines).items():
+        # Skip the shell's own variables, and those that Pistage provides when it emulates GitLab CI.
         if name in known or is_of_system(name) or is_set_by(Compat.GITLAB, name):
             continue
         first = reads[0]
@@ -123,12 +131,12 @@ def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tu
 def _reads_before_setting(lines: Sequence[str]) -> dict[str, list[_UnsetRead]]:
     """Return, for each variable, the places that read it while it may be unset."""
     script = "\n".join(lines)
-    line_start = 0  # this and all other positions are offsets in `script`
+    line_start = 0  # the position of the current line
     first_values = _first_settings(script)
     deferral = _FUNCTION_OR_TRAP.search(script)
     deferred_at = deferral.start() if deferral else len(script)  # the first function or trap, if there is one
     reads: dict[str, list[_UnsetRead]] = {}
-    for at, line in enumerate(lines):
+    for index, line in enumerate(lines):
         # The variables that the line reads outside single quotes.
         expanded = {one["braced"] or one["bare"] for one in _READ.finditer(_QUOTED.sub(r"\1", line))}
         for read in _READ.finditer(line):
@@ -136,14 +144,15 @@ def _reads_before_setting(lines: Sequence[str]) -> dict[str, list[_UnsetRead]]:
             position = line_start + read.start()
             is_extended = False
             if name in first_values:
-                span = first_values[name]
-                if _may_run_after_setting(position, span, deferred_at):
+                first_value = first_values[name]
+                if _may_run_after_setting(position, first_value, deferred_at):
                     continue
-                is_extended = position in span and _extends(name, script[span.start : span.stop])
+                # A read inside the variable's own first value, as in `A="$A x"`, may just add to an optional list.
+                is_extended = position in first_value and _extends(name, script[first_value.start : first_value.stop])
             # A name in single quotes may still be expanded, as in `sh -c`. A lowercase one is usually just text.
             if name.isupper() or name in expanded:
                 handling = _handling_of(read, is_extended=is_extended)
-                reads.setdefault(name, []).append(_UnsetRead(command_index=at, handling=handling))
+                reads.setdefault(name, []).append(_UnsetRead(command_index=index, handling=handling))
         line_start += len(line) + 1  # including the newline
     return reads
 
@@ -180,15 +189,17 @@ def _is_for_one_command(setting: re.Match[str]) -> bool:
     """Return whether assignments apply only to the command that follows them, as in `NAME=1 make`."""
     script = setting.string
     text = setting[0]
-    follows_keyword = script.endswith(("export ", "readonly ", "let "), 0, setting.start())
-    is_declaration = follows_keyword or setting["declared"]
-    starts_with_keyword = text.startswith(("local ", "declare "))
-    may_end_inside_value = "(" in text  # in `A=(x y)`, the match ends before `y`, which is not a command
-    ends_with_blank = text.endswith((" ", "\t"))
-    is_plain = not starts_with_keyword and not may_end_inside_value and ends_with_blank
+    if script.endswith(("export ", "readonly ", "let "), 0, setting.start()):  # `export A=1 B`
+        return False
+    if text.startswith(("local ", "declare ")):  # `local A=1 B`
+        return False
+    if setting["declared"]:  # `IFS=, read A`, which sets `A` for good
+        return False
+    if "(" in text:  # in `A=(x y)`, the match ends before `y`, which is not a command
+        return False
     next_char = script[setting.end() : setting.end() + 1]
     is_command_next = re.match(r"[\w./]", next_char) is not None
-    return is_plain and not is_declaration and is_command_next
+    return text.endswith((" ", "\t")) and is_command_next
 
 
 def _first_settings(script: str) -> dict[str, range]:
@@ -226,6 +237,8 @@ def _kind_of(name: str, *, is_handled: bool, is_sourced: bool, is_login: bool) -
     """
     if name in _REGISTRY_LOGIN or (name in {"CI_JOB_TOKEN", "CI_BUILD_TOKEN"} and is_login):
         return UnsetVariable.SECRET
+    # GitLab predefines the names with these prefixes, except for credentials such as `GITLAB_TOKEN`. The caller has
+    # skipped those that Pistage provides.
     is_gitlab_secret = name.startswith("GITLAB_") and SECRET_LIKE.search(name)
     if name.startswith(("CI_", "GITLAB_")) and not is_gitlab_secret:
         return UnsetVariable.MISSING
@@ -235,7 +248,7 @@ def _kind_of(name: str, *, is_handled: bool, is_sourced: bool, is_login: bool) -
         return UnsetVariable.OPTIONAL
     if is_sourced or _MAY_COME_FROM_IMAGE.fullmatch(name):
         return UnsetVariable.DOUBTFUL
-    return UnsetVariable.SECRET if _LOGIN_SETTING.fullmatch(name) else UnsetVariable.MISSING
+    return UnsetVariable.SECRET if _LOGIN_NAME.fullmatch(name) else UnsetVariable.MISSING
 
 
 def dotenv_names(lines: Sequence[str], file: str) -> list[str]:
@@ -257,7 +270,7 @@ def dotenv_names(lines: Sequence[str], file: str) -> list[str]:
 
 def only_publishes_images(script: str) -> bool:
     """Return whether a script pushes images, and leaves nothing else in its Docker engine that could matter later."""
-    commands = local_commands(script)
+    commands = local_commands(script)  # without comments, and without what runs on other machines
     # Find a call of `docker-compose`, or of `docker` with any other subcommand, such as `run`.
     others = re.search(rf"(?<![\w./$-])docker(?:-compose\b| +(?! |(?:{_IMAGE_SUBCOMMANDS})\b))", commands)
     return others is None and re.search(r"docker push |--push\b", commands) is not None

@@ -1,13 +1,23 @@
 """Keeps the block index in step with the state's artifacts and caches, and fetches the blocks that this master lacks.
 
-Applied commands name the bundles that they add or remove. After a restart or a snapshot, those names are incomplete,
-so the index is compared with the state.
-
 A *bundle* is the files of one artifact or cache. Its name is the hex digest of its *root* block, which lists its other
-blocks. A bundle is *incomplete* if this master lacks the root or a block that it should store, and *unread* if its root
-could not be read, so that its blocks are unknown. For each bundle, `BlockIndex.record` takes the list of its blocks, an
-empty list if it is unread, or None to remove it from the index. `BlockIndex.failed` lists incomplete bundles. The index
-does blocking I/O, so its methods are called through `BlockStore.run`, which uses a worker thread.
+blocks. Every master stores every root, but only its share of the other blocks (`belongs_to`). The *index* is a local
+file with the blocks of each bundle. It shows which blocks no bundle uses, so that they can be deleted.
+
+A bundle is *incomplete* if this master lacks a block that it should store. An incomplete bundle may also be *unread*,
+if its root could not be read, or *lost*, if its repair failed with an error that is not transient.
+
+Four methods update the index and repair bundles. They differ in which bundles they take:
+
+- `catch_up` takes those that the applied commands have added or removed.
+- `compare` takes those that only the state or only the index has. It finds the changes that `catch_up` cannot know
+  about, after a restart, the installation of a Raft snapshot, or another call of `BlockIndex.invalidate`.
+- `check` takes all bundles, a page at a time.
+- `retry` takes those that are marked as incomplete, which `BlockIndex.failed` lists.
+
+For each bundle, `BlockIndex.record` takes the list of its blocks, an empty list if it is unread, or None to remove it
+from the index. Its argument `has_failed` marks the bundles as incomplete. The index does blocking I/O, so its methods
+are called through `BlockStore.run`, which uses a worker thread.
 """
 
 from __future__ import annotations
@@ -112,7 +122,7 @@ class BundleTracker:
     async def check(self, after: str, count: int = 0, *, is_thorough: bool = True) -> str:
         """Check and repair a page of bundles. Return the name of the last, or "" if no more follow.
 
-        The page holds the `count` bundles (by default `PAGE`) whose names follow `after`.
+        The page holds the `count` bundles whose names follow `after`. A `count` of 0 means `PAGE`.
         Without `is_thorough`, only the bundles that either the state or the index lacks are looked at.
         """
         count = count or PAGE
@@ -130,7 +140,7 @@ class BundleTracker:
 
         With `is_unread`, only the bundles whose root could not be read are retried.
         """
-        for digest in self._files.damaged.copy():
+        for digest in self._files.damaged.copy():  # the blocks whose local copy was found to be corrupt
             self._files.damaged.discard(digest)
             if belongs_to(self._replica.node_id, digest, self._replica.membership.members):
                 error = await self._fetch(digest)
@@ -152,8 +162,10 @@ class BundleTracker:
             stored = await file_queries.stored_bundles(snapshot, names)
         if self.index.has_archive:
             await self._queue_for_archive(stored)
-        incomplete: list[str] = []  # `_read` fills this while `record` consumes it
-        await self._blocks.run(self.index.record, self._read(names, stored, incomplete))
+        # `_read` is a generator, so it reads the disk in the worker thread. `incomplete` is filled only by then.
+        incomplete: list[str] = []
+        records = self._read(names, stored, incomplete)
+        await self._blocks.run(self.index.record, records)
         errors: dict[str, PistageError] = {}
         for begin in range(0, len(incomplete), _FETCHED_AT_ONCE):
             some = incomplete[begin : begin + _FETCHED_AT_ONCE]
@@ -173,8 +185,8 @@ class BundleTracker:
         """
         # Remove a cache whose root is lost from the index. A step may store it again under the same name, and `compare`
         # would not read its new blocks if the index still had that name.
-        is_lost_cache = not digests and not has_failed
-        recorded = None if is_lost_cache else digests
+        is_cache_without_root = not digests and not has_failed  # for an artifact, an unreadable root is a failure
+        recorded = None if is_cache_without_root else digests
         await self._blocks.run(self.index.record, [(name, recorded)], has_failed)
 
     async def _queue_for_archive(self, stored: Mapping[str, int | None]) -> None:
@@ -259,6 +271,7 @@ class BundleTracker:
                 async with self._replica.reader.snapshot() as snapshot:
                     keys = await artifact_queries.with_bundle(snapshot, bundle)
                     named += [await file_queries.artifact_title(snapshot, key) for key in keys]
+        # Forget the bundles that are no longer lost, so that another loss would be reported.
         self._reported.difference_update(checked)
         self._reported.update(lost)
         for begin in range(0, len(named), _NAMED_AT_ONCE):

@@ -8,7 +8,14 @@ status that was about to be posted, and may or may not have arrived.
 An `OpenStatus`, or "part", is the data of one run that contributes to a status. A "check" is a pipeline's own status,
 as opposed to the status of one of its deployments. A `standing` holds the facts about a run or a deployment from which
 its status is computed. A part `has_ended` when its run is over. It `is_final` once that result has also been posted, or
-posting has been given up.
+posting has been given up. Its `problem` is the error of its last post, if that failed.
+
+The statuses are grouped at three levels:
+
+- A `CommitStatus` is one status, and takes one request to the provider.
+- A `_Due` is one check with the statuses of its deployments. Its `said` is the text for `posted`, and its `untold` are
+  those of its statuses that have to be sent.
+- A batch (`together`) is the list of all `_Due` of one commit.
 """
 
 from __future__ import annotations
@@ -46,7 +53,8 @@ log = logging.getLogger(__name__)
 
 _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
 # Matches a line of `posted` for an unfinished deployment, such as `pending ? Deploy to prod: Pistage/ci`.
-# `deployment_context` formats "Deploy to ENVIRONMENT: CHECK". It is given a group here, to capture the environment.
+# `deployment_context` formats "Deploy to ENVIRONMENT: CHECK". With the regex group `([^ ]+)` as the environment and an
+# empty check, it yields a pattern that captures "prod".
 _OPEN_DEPLOYMENT: Final = re.compile(rf"\n(?:{'|'.join(_UNDER_WAY)}) .* {deployment_context('', '([^ ]+)')}")
 
 
@@ -157,13 +165,11 @@ class StatusPoster:
         """
         batches = await self._batches(repository, statuses)
         probes = probes or RetryProbes()
-        for key in probes.begin_round(batches):
+        for key in probes.begin_round(batches):  # new batches first, then failed ones, the least recently tried first
             together = batches[key]
-            unposted = [one for one in together if not one.is_posted]
-            # This is true if every unposted status has failed before, and also if none is unposted.
-            has_failed = all(part.problem for one in unposted for part in one.parts)
             may_retry = is_retry and probes.admits(key)
-            if has_failed and not may_retry:
+            must_send = may_retry or _has_untried_status(together)
+            if not must_send:
                 # Send nothing. For the statuses that are already posted, this only records that their runs have ended.
                 await self._post_together(repository, [one for one in together if one.is_posted])
                 continue
@@ -175,7 +181,7 @@ class StatusPoster:
                     raise
             else:
                 probes.note(key, None)
-        if probes.problem is not None:
+        if probes.problem is not None:  # an error that was noted in the loop above
             raise probes.problem
 
     async def _batches(self, repository: StoredRepository, statuses: list[OpenStatus]) -> dict[str, list[_Due]]:
@@ -184,7 +190,8 @@ class StatusPoster:
         A Git provider may combine the statuses of a group into one overall result. On GitLab, the statuses are grouped
         by both commit and ref.
         """
-        # GitLab collects the statuses of each commit and ref in a "pipeline" of its own.
+        # `has_pipelines` means that the provider is GitLab. It collects the statuses of each commit and ref in a
+        # "GitLab pipeline", which is unrelated to the pipelines of Pistage.
         has_pipelines = bool(statuses) and await self._has_pipelines(repository)
         # The runs that contribute to each status, by commit, ref and context.
         shared: defaultdict[tuple[str, str, str], list[OpenStatus]] = defaultdict(list)
@@ -193,7 +200,7 @@ class StatusPoster:
             shared[one.commit, ref, one.context].append(one)
         batches: defaultdict[str, list[_Due]] = defaultdict(list)
         for (commit, ref, context), parts in shared.items():
-            state, description, run_id = verdict_of([one.standing for one in parts])
+            state, description, run_id = verdict_of([one.standing for one in parts])  # of the run with the worst state
             status = CommitStatus(
                 commit=commit,
                 context=in_scope(context, repository.status_scope),  # keeps repositories with the same URL apart
@@ -203,22 +210,22 @@ class StatusPoster:
                 ref=ref or next(one.ref for one in parts if one.run_id == run_id),
             )
             open_parts = [one for one in parts if _needs_posting(one)]
-            deployments = self._deployments(repository, status, parts, has_pipelines=has_pipelines)
+            deployments = self._deployments(repository, status, parts, is_gitlab=has_pipelines)
             batches[f"{commit} {ref}"].append(_Due(status, open_parts, deployments))
         return {key: batch for key, batch in batches.items() if _has_open_part(batch)}
 
     def _deployments(
-        self, repository: StoredRepository, check: CommitStatus, parts: list[OpenStatus], *, has_pipelines: bool
+        self, repository: StoredRepository, check: CommitStatus, parts: list[OpenStatus], *, is_gitlab: bool
     ) -> list[CommitStatus]:
         """Build one commit status for each environment to which a pipeline deploys a commit.
 
         Each status describes the newest run that deploys to the environment. `check` is the pipeline's own commit
         status. A status that was posted as pending is kept up to date until it is final.
 
-        On GitLab (`has_pipelines`), any status other than success blocks the commit's GitLab pipeline. There, only
+        On GitLab, any status other than success blocks the commit's GitLab pipeline. There, only
         successful deployments are reported, and failed ones whose failure also fails `check`.
         """
-        found = _pending_deployments(parts) | _reportable_deployments(parts, is_gitlab=has_pipelines)
+        found = _pending_deployments(parts) | _reportable_deployments(parts, is_gitlab=is_gitlab)
         return [
             replace(
                 check,
@@ -251,14 +258,15 @@ class StatusPoster:
         for one in together:
             if one.is_posted:
                 await self._record(one)
-        checks = [one for one in due if one.status in one.untold]  # leaves out those in which only deployments changed
+        with_unsent_check = [one for one in due if one.status in one.untold]  # in the others, only deployments changed
         refusal = None  # the latest error
+        # Whether retrying has been given up for every run that had an error. It matters only if there is a `refusal`.
         is_given_up = True
         for one in due:
             try:
                 if refusal is not None and _is_held_back(one, refusal):
                     raise refusal  # do not send this status; the handler below records the earlier error for it
-                await self._send_due(repository, one, checks)
+                await self._send_due(repository, one, with_unsent_check)
             except PistageError as error:
                 refusal = error
                 for part in one.parts:
@@ -271,14 +279,15 @@ class StatusPoster:
         if refusal is not None and not is_given_up:
             raise refusal
 
-    async def _send_due(self, repository: StoredRepository, one: _Due, checks: list[_Due]) -> None:
+    async def _send_due(self, repository: StoredRepository, one: _Due, with_unsent_check: list[_Due]) -> None:
         """Send those statuses of one pipeline that the provider may lack.
 
-        `checks` lists, in posting order, the pipelines of the commit whose own status has to be sent.
+        `with_unsent_check` lists, in posting order, the pipelines of the commit whose own status has to be sent.
         """
-        if _must_announce_last(checks) and one is checks[0]:
+        if _must_announce_last(with_unsent_check) and one is with_unsent_check[0]:
             # Keep the commit from turning green until the last check has arrived.
-            await self._send(repository, replace(checks[-1].status, state=StatusState.PENDING))
+            last_check = with_unsent_check[-1].status
+            await self._send(repository, replace(last_check, state=StatusState.PENDING))
         await self._record_intent(one)
         for status in one.untold:
             await self._send(repository, status)
@@ -313,6 +322,7 @@ class StatusPoster:
         """
         is_old = one.has_ended and self._replica.now_ms() > (one.finished_at or 0) + limits.NOTICE_AGE_MAX_MS
         is_given_up = is_old and not (one.is_at_head and error.code in TRANSIENT_CODES)
+        # Propose nothing if the command would store the values that the run already has.
         is_recorded = one.is_final == is_given_up and one.problem == str(error)[: limits.REASON_CHARS_MAX]
         if not is_recorded:
             await self._replica.propose(RecordStatus(run_id=one.run_id, problem=str(error), is_final=is_given_up))
@@ -349,6 +359,12 @@ def _reportable_deployments(parts: list[OpenStatus], *, is_gitlab: bool) -> dict
             if not is_gitlab or state is StatusState.SUCCESS or fails_check:
                 found[environment] = _DeploymentResult(state, description, part.run_id)
     return found
+
+
+def _has_untried_status(batch: list[_Due]) -> bool:
+    """Return whether a batch has something to send that is not just the retry of a failed post."""
+    unposted = [due for due in batch if not due.is_posted]
+    return any(not part.problem for due in unposted for part in due.parts)
 
 
 def _is_held_back(due: _Due, refusal: PistageError) -> bool:
@@ -393,4 +409,8 @@ def _needs_posting(status: OpenStatus) -> bool:
 
 
 def _has_open_part(batch: list[_Due]) -> bool:
+    """Return whether a batch has a run that is not final.
+
+    Only such a batch is posted. So a status that was given up is sent again only along with another one of its commit.
+    """
     return any(not part.is_final for due in batch for part in due.parts)

@@ -15,6 +15,12 @@ A "level" lists the keys of one kind of mapping, and `mapping(level)` is its sch
 - `GROUP`, a task with `steps`, and `SHORT_GROUP`, a task that is written as a single step.
 - `STEP`, an item of `steps`.
 - `PIPELINE`, `JSON_TASK` and `JSON_STEP`, the file, task and step of pipeline JSON.
+
+These imported functions build the parts, which `|` then merges into one schema:
+
+- `mapping(level, "a", "b")` also requires the keys `a` and `b`.
+- `one_present("a", "b")` requires at least one of the keys to be set. `none_of(keys, message)` forbids setting any.
+- `absent_or(schema)` also accepts null, and `refer(name)` is a `$ref` to an entry of `$defs`.
 """
 
 from __future__ import annotations
@@ -64,14 +70,14 @@ _COMMANDS: Final = ("run", *_EXCLUDED_BY_RUN)
 
 @cache
 def definition_schema() -> Schema:
-    """Return the JSON Schema (2020-12) of pipeline files in both dialects."""
+    """Return the JSON Schema (2020-12) of pipeline files, in the usual format or as pipeline JSON."""
     is_pipeline = {"anyOf": [{"required": ["pipelineTasks"]}, {"required": ["pipeline"]}]}
     has_trigger = {"anyOf": [{"required": ["crontab"]}, {"required": ["after"]}]}
     named_if_triggered = {"if": has_trigger, "then": {"required": ["name"]}}
-    has_tasks = [{"required": [key]} for key in TASKS_KEYS]
-    with_tasks: Schema = {"if": {"anyOf": has_tasks}, "then": refer("definition"), "else": refer("alone")}
-    with_tasks["allOf"] = [one_present("name", "on")]  # a file in a repository gets a default name
-    definition: Schema = mapping(DEFINITION) | {"oneOf": has_tasks}
+    tasks_key_tests = [{"required": [key]} for key in TASKS_KEYS]  # one for each key under which tasks can be listed
+    usual_file: Schema = {"if": {"anyOf": tasks_key_tests}, "then": refer("definition"), "else": refer("alone")}
+    usual_file["allOf"] = [one_present("name", "on")]  # a file in a repository gets a default name
+    definition: Schema = mapping(DEFINITION) | {"oneOf": tasks_key_tests}
     without_run = none_of(("shell",), "applies only to 'run'")
     for key in TASKS_KEYS:
         definition["properties"][key] |= map_of(refer("steps-or-task"), least=1)
@@ -86,12 +92,12 @@ def definition_schema() -> Schema:
         },
         "if": is_pipeline,
         "then": refer("pipeline"),
-        "else": with_tasks,
+        "else": usual_file,
         "$defs": {
             "definition": definition,
-            "steps-or-task": _steps_or_group(),
-            "alone": _with_work(mapping(LEAF)),
-            "step": _with_work(mapping(STEP)) | {"if": {"properties": {"run": NULL}}, "then": without_run},
+            "steps-or-task": _task_schema(),
+            "alone": mapping(LEAF) | _command_rules(),
+            "step": mapping(STEP) | _command_rules() | {"if": {"properties": {"run": NULL}}, "then": without_run},
             "pipeline": mapping(PIPELINE) | {"allOf": [one_present("pipelineTasks", "pipeline"), named_if_triggered]},
             "task": mapping(JSON_TASK, "name", "steps")
             | only_with_matrix("maxParallel", "max_parallel", "failFast", "fail_fast"),
@@ -108,6 +114,7 @@ def definition_schema() -> Schema:
 
 def only_with_matrix(*keys: str) -> Schema:
     """Return a schema that rejects `keys` in a task without `matrix` or `split`, where they have no effect."""
+    # "Not set" and "unset" mean the same. The two forms use different schema keywords, so they fit into one mapping.
     has_neither: Schema = {"not": _is_set("matrix"), **_are_unset("split")}
     return {"if": has_neither, "then": {"properties": {key: {"enum": [None, False]} for key in keys}}}
 
@@ -120,24 +127,25 @@ def _are_unset(*keys: str) -> Schema:
     return {"properties": dict.fromkeys(keys, NULL)}
 
 
-def _steps_or_group() -> Schema:
+def _task_schema() -> Schema:
     """Return the schema of a task: a list of steps, a mapping with `steps`, or a mapping that is a single step."""
-    group = _task_mapping()
+    task_mapping = _task_mapping()
     has_steps = _is_set("steps")
-    # `group` allows the keys of a task and of its only step. A task with `steps` must not set those of a step.
+    # `task_mapping` allows the keys of a task and of its only step. A task with `steps` must not set those of a step.
     no_step_keys = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
-    # If `HOMES[key].only` is set, `lint` reports the key as misplaced at any other level, even if it is null.
+    # `HOMES` says where each key belongs. If `only` is set, `lint` reports the key anywhere else, even if it is null.
     misplaced = [key for key in no_step_keys["properties"] if key in HOMES and HOMES[key].only]
     no_step_keys |= {"propertyNames": {"not": {"enum": misplaced}}}
+    # A task may have `cache`, but only a step's `cache` may contain `save`.
     no_step_keys["properties"]["cache"] = {"propertyNames": {"not": {"enum": ["save"]}}}
 
     # A task with `call` may set only the keys in `WITH_CALL`.
     of_call = none_of(sorted((SHORT_GROUP.keys | GROUP.keys) - WITH_CALL), "has no effect together with 'call'")
     with_call = {"if": _are_unset("call"), "else": of_call}
 
-    single_step_rules = _with_work({}, "wait", "call")
+    single_step_rules = _command_rules(optional_with=("wait", "call"))
     rules = {"allOf": [{"if": has_steps, "then": no_step_keys, "else": single_step_rules}]}
-    return any_of(list_of(refer("step"), least=1), group) | rules | {"dependentSchemas": {"call": with_call}}
+    return any_of(list_of(refer("step"), least=1), task_mapping) | rules | {"dependentSchemas": {"call": with_call}}
 
 
 def _task_mapping() -> Schema:
@@ -150,26 +158,28 @@ def _task_mapping() -> Schema:
     return task | only_with_matrix("max_parallel", "fail_fast")
 
 
-def _with_work(step: Schema, *instead: str) -> Schema:
-    """Extend the JSON Schema of a step with the rules for its command.
+def _command_rules(*, optional_with: tuple[str, ...] = ()) -> Schema:
+    """Return the rules for a step's command, to be merged into the schema of the step.
 
     The step needs exactly one kind of command, such as `run` or `script`, and keys such as `language` require `script`.
-    With one of the keys `instead`, the command is optional.
+    A plugin's `settings` count as a command, and so does the placeholder `todo`. The command is optional if one of the
+    keys `optional_with` is set.
     """
     without_dep: Schema = {"not": {"required": ["dep"]}}
     # `one_present` returns {"if": all its keys are missing, "then": an error}. Narrow that condition, so that there is
-    # no error if the step has `build`, `publish` or one of `instead`.
-    has_command = one_present("run", "dep", *_EXCLUDED_BY_RUN, "settings", "todo")
-    lacks_work = has_command["if"] | _are_unset("build", "publish", *instead)
-    others = ("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD)
-    excluded_by = {"build": (*others, "publish"), "publish": others}
-    return step | {
+    # no error if the step has `build`, `publish` or one of `optional_with`.
+    requires_command = one_present("run", "dep", *_EXCLUDED_BY_RUN, "settings", "todo")
+    requires_command["if"] = requires_command["if"] | _are_unset("build", "publish", *optional_with)
+    # `build` and `publish` replace the command. Each maps to the keys that must not be set beside it.
+    command_keys = ("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD)
+    forbidden_beside = {"build": (*command_keys, "publish"), "publish": command_keys}
+    return {
         "dependentSchemas": {
-            key: {"if": _are_unset(key), "else": none_of(beside, f"has no effect together with '{key}'")}
-            for key, beside in excluded_by.items()
+            key: {"if": _are_unset(key), "else": none_of(forbidden, f"has no effect together with '{key}'")}
+            for key, forbidden in forbidden_beside.items()
         },
         "allOf": [
-            has_command | {"if": lacks_work},
+            requires_command,
             {
                 "if": _is_set("dep"),
                 "then": none_of(("cache", "settings"), "has no effect together with 'dep'"),

@@ -7,7 +7,10 @@ a parameter, and its `foreign` lists such strings in its value. Each is a `Taint
 that it contains a shell metacharacter, and `giver` says who supplied it:
 
 - `STRANGER` is a webhook payload or a user with the runner role. Only such a string can cause an injection error.
-- The other givers are a user with the editor role and the run's own file, which can run any code anyway.
+- The other givers are a user with the editor role and the run's own file, which can run any code anyway. Their strings
+  are tracked all the same, because code that they inject into an action must not get the action's bound secrets.
+
+`scope.is_skipped` is true in a file, task or step that will not run, and which therefore needs no check.
 """
 
 from __future__ import annotations
@@ -32,14 +35,14 @@ _PRECEDING_WORDS_MAX = 20  # how far back a command is searched for words such a
 class ScriptChecks(Mutable, kw_only=False):
     """Detects script injection in one plan: untrusted parameters that become shell code or select an image.
 
-    `segments_of` is the function that parses a template. `injected` collects the values that become code without being
-    an error, for example because a trusted user supplied them.
+    `segments_of` is the function that parses a template. `injected` collects the strings that select an image, and
+    those that become shell code without causing an error. The planner reads it to withhold the secrets of actions.
     """
 
     segments_of: Callable[[str], Sequence[Segment]]
     injected: list[TaintedText] = field(default_factory=list)
     _chosen_images: list[tuple[DocumentReport, Node, str]] = field(default_factory=list)
-    _fuel: Fuel = field(default_factory=Fuel)  # a separate budget, since templates are rendered a second time
+    _fuel: Fuel = field(default_factory=Fuel)  # limits the work of the extra renderings that these checks do
 
     def foreign_in(
         self, node: Node, scope: Scope, report: DocumentReport, *, is_strict: bool
@@ -47,7 +50,7 @@ class ScriptChecks(Mutable, kw_only=False):
         """Return the untrusted strings that the templates in `node` would insert into a parameter's value.
 
         `node` defines the parameter. The script injection check uses the result if a script later reads that parameter.
-        `is_strict` is true when a run is being planned, and false in lint.
+        `is_strict` is true when a run is being planned, and false in lint. It is unrelated to strict projects.
         """
         lines = _scalars_in(node)
         if not is_strict:  # in lint, inputs have no values yet
@@ -57,8 +60,8 @@ class ScriptChecks(Mutable, kw_only=False):
         _, found = self._traced(lines, scope, report)
         if isinstance(node, ScalarNode):
             return tuple(found)
-        # The offsets refer to the joined lines, so they say nothing about a list or a mapping. `printed=None` marks
-        # the position of a string as unknown.
+        # `printed` is a string as it was rendered, and `at` is its offset in the joined lines. That offset says nothing
+        # about a list or a mapping. Without `printed`, it counts as unknown.
         return tuple(replace(one, printed=None) for one in found)
 
     def warn(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
@@ -78,14 +81,16 @@ class ScriptChecks(Mutable, kw_only=False):
         edit pipelines. A value from a more trusted source, such as a user with the editor role, is allowed and recorded
         in `injected`.
 
-        `words_before` is None for a script. For a command, pass the words of the entrypoint.
+        `words_before` is None for a script. For a command, pass the words of the entrypoint, such as `["sh", "-c"]`.
         """
         if not any(one.has_syntax for entry in scope.entries.values() for one in entry.foreign):
             return
         if scope.is_skipped:
             return
         for prefix, lines in _scripts_in(node, words_before):
-            for one, character in code_in(*self._traced(lines, scope, report, prefix)):
+            script, inserted = self._traced(lines, scope, report, prefix)
+            # `code_in` yields each string that the shell would run as code, with a metacharacter that causes this.
+            for one, character in code_in(script, inserted):
                 if one.giver is ValueSupplier.STRANGER:
                     message = f"the value of '{shortened(one.name)}' has {character!r}, which is shell syntax here"
                     hint = f"give a value without it; or, in the pipeline, {_how_to_read(one.name)}"
@@ -101,15 +106,14 @@ class ScriptChecks(Mutable, kw_only=False):
         """
         if not isinstance(node, ScalarNode) or scope.is_skipped:
             return
-        for one in publishers_in(*self._traced([node], scope, report)):
+        image, inserted = self._traced([node], scope, report)
+        for one in publishers_in(image, inserted):  # the strings within `ghcr.io/shop` of `ghcr.io/shop/app:1`
             self.injected.append(one)
             if one.giver is ValueSupplier.STRANGER:
                 self._chosen_images.append((report, node, one.name))
 
     def refuse_chosen_images(self, plan: Plan) -> None:
-        """Report an error for each container image whose registry or namespace comes from untrusted input.
-
-        The untrusted sources are webhook payloads, and users who may only start runs (the runner role).
+        """Report an error for each container image whose registry or namespace comes from a `STRANGER`.
 
         Nothing is reported if the plan has no access to anything sensitive that outlasts the run, such as secrets or a
         deployment.
@@ -124,9 +128,9 @@ class ScriptChecks(Mutable, kw_only=False):
             report.error(node, "free-text", message, hint)
 
     def _traced(
-        self, lines: Sequence[ScalarNode], scope: Scope, report: DocumentReport, script: str = ""
+        self, lines: Sequence[ScalarNode], scope: Scope, report: DocumentReport, prefix: str = ""
     ) -> tuple[str, list[TaintedText]]:
-        """Render `lines` and append them to `script`. Return the text, and the untrusted strings with their offsets.
+        """Render `lines` and append them to `prefix`. Return the text, and the untrusted strings with their offsets.
 
         If no line can contain an untrusted string, nothing is rendered and the text is "".
         """
@@ -134,6 +138,7 @@ class ScriptChecks(Mutable, kw_only=False):
         has_template = any(is_template(line.text) for line in lines)
         if not has_template or not any(one.foreign for one in scope.entries.values()):
             return "", found
+        script = prefix
         for line in lines:
             try:
                 text, texts = render_with_taint(self._segments(line), scope, self._fuel)
@@ -158,7 +163,7 @@ def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tupl
     The prefix is empty for shell code. For code in another language, such as the argument of `python -c`, the prefix is
     shell syntax that makes the check treat the quoting as unknown.
     """
-    if words_before is None or not isinstance(node, ListNode):
+    if words_before is None or not isinstance(node, ListNode):  # a script, or a command that is not a list of words
         yield "", _scalars_in(node)
         return
     words = list(words_before)

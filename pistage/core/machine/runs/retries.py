@@ -1,12 +1,17 @@
 """Retries a finished run by creating a new run with the same plan, optionally carrying over tasks that succeeded.
 
-In the SQL, `:source` is the original run and `:run_id` is the retry. A task that is "kept" does not run again: it gets
-its result from the original run. A "leg" is a matrix job. A rollback is a retry of an older run that deploys to only
-one environment. The "tests" of a deployment are the tasks after it that may use what it has deployed, such as a smoke
-test. The columns are described in schema.sql.
+- A task that is "kept" does not run again: it gets its result from the original run.
+- A "call" is a task that adds another pipeline's tasks to the run, possibly once for each of several "items".
+- A rollback is a retry of an older run that deploys to only one environment.
+- The "tests" of a deployment are the tasks after it that may use what it has deployed, such as a smoke test. A test is
+  "stale" if its deployment is kept, but another deployment has since replaced it.
 
-`environment_scopes.has_pauses` and `is_scoped` are false while the cluster has masters of older versions. The rules
-that they guard are newer, and must not apply until every master follows them.
+In the SQL, `:source` is the original run and `:run_id` is the retry. A "leg" is a matrix job. `late` holds the values
+of a task's runtime expressions, and `late_state` says whether they are 'known' or still 'waiting'. `awaited` holds the
+results of other runs that the task waited for. The other columns are described in schema.sql.
+
+`environment_scopes.is_scoped` is false while the cluster has masters of older versions. The rules that it guards must
+not apply until every master follows them. `_has_newer_rules` is a second such test.
 """
 
 from __future__ import annotations
@@ -72,8 +77,9 @@ SELECT :run_id, project, name, :number, :owner, :trigger, nominal,
        needs_approval, repository_id, timezone, caption, is_backfill, identity
 FROM run WHERE id = :source
 """
-# Every task starts as pending, unless the plan skips it (`is_skip_planned = 1`). `:split` is a JSON list of matrices
-# whose jobs are copied too, so their runtime expressions are already 'known'. All others are evaluated again.
+# Every task starts as pending, unless the plan skips it (`is_skip_planned = 1`). `:split` is the JSON list from
+# `_matrices_to_copy`, and is unrelated to the pipeline key `split`. The jobs of those matrices are copied too, so their
+# runtime expressions are already 'known'. All others are evaluated again.
 # Two columns are 0 or 1 in the plan, but the original run may have changed them to 2. The SELECT undoes that:
 #
 # - `is_skip_planned` is 2 if the task was skipped at run time. `is_skip_planned = 1` turns that back into 0.
@@ -124,7 +130,7 @@ _NEEDS = "SELECT name, needs FROM task WHERE run_id = ? ORDER BY position"
 _PLANNED_SKIPS = "SELECT name FROM task WHERE run_id = ? AND is_skip_planned = 1"
 _IS_ROLLBACK = "SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback"
 # Lets a rollback go first: it leaves its concurrency group, and its priority exceeds that of any other run, even with
-# the priorities of their queues added. The factor 4 leaves room for the priorities of both queues and the other run.
+# the priorities of their queues added. Both queues and the other run can account for 3 * PRIORITY_MAX, hence the 4.
 _GO_FIRST = (
     f"UPDATE run SET priority = {4 * limits.PRIORITY_MAX}, concurrency = NULL, concurrency_limit = 0 WHERE id = ?"
 )
@@ -132,7 +138,8 @@ _GO_FIRST = (
 _LEFT_BEHIND = """
 SELECT position, name FROM task WHERE run_id = ? AND leg_of IS NULL AND +state != 'succeeded' ORDER BY position
 """
-# Selects the tasks whose results a retry may keep. The second parameter says whether that includes failures.
+# Selects the tasks whose results a retry may keep: those that succeeded, and also those that failed, were lost or were
+# cancelled if the second parameter is true.
 _KEEPABLE = """
 SELECT name, position, state, legs_max FROM task
 WHERE run_id = ? AND (state = 'succeeded'
@@ -165,7 +172,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
         raise PistageError(Code.NOT_FOUND, f"no run {command.retry_of}", hint="see pistage ps")
     name, old_number, state, plan_json, started_by, repository_id = source
     # A rollback, or the retry of one, ignores its concurrency group and later edits of its pull request.
-    is_exempt = environment_scopes.has_pauses(tx.db) and _is_rollback(tx, command)
+    is_exempt = _has_newer_rules(tx) and _is_rollback(tx, command)
     may_be_unfinished = is_exempt and bool(command.rolls_back)  # only a new rollback may repeat an active run
     if not State(state).is_terminal and not may_be_unfinished:
         raise PistageError(
@@ -196,8 +203,10 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     _copy_deployments(tx, command, plan)
     copy_checkouts(tx, command)
     uploaded_trees.copy_to_retry(tx, command)
-    states.settle(tx, command.run_id)
-    newer = concurrency.newer_deploying_runs(tx, command.run_id, command.retry_of)  # one of them may have the fix
+    states.settle(tx, command.run_id)  # queues or skips the pending tasks whose dependencies have ended
+    # With `overflow: cancel-old`, the retry cancels the oldest runs of its concurrency group. It spares the runs that
+    # deploy something newer than it does, and waits for them instead.
+    newer = concurrency.newer_deploying_runs(tx, command.run_id, command.retry_of)
     concurrency.cancel_excess(
         tx, origin.group_space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id), spared=newer
     )
@@ -237,6 +246,11 @@ def _refuse_unless_repeatable(tx: Transaction, run_id: str, plan: Plan, title: s
         uploaded_trees.refuse_if_expired(tx, run_id, title)
 
 
+def _has_newer_rules(tx: Transaction) -> bool:
+    """Return whether all masters follow the rules for retries that came in the same version as paused environments."""
+    return environment_scopes.has_pauses(tx.db)
+
+
 def _is_rollback(tx: Transaction, command: c.RetryRun) -> bool:
     return bool(command.rolls_back or tx.db.execute(_IS_ROLLBACK, (command.retry_of,)).fetchone())
 
@@ -265,12 +279,13 @@ def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
     """
     # `rollback` is the task that rolls back, if any. `others` are the other deploying tasks that are not kept.
     rollback, others = deployments.note_retry(tx, command)
-    # A kept deployment does not run again, so its tests are valid only as long as no other deployment replaces it.
+    # Record which tests each kept deployment has. The result is the unfinished tests that are stale already.
     stale = deployments.tie_tests_to_kept(tx, command.run_id, plan)
-    if environment_scopes.has_pauses(tx.db):
-        # A kept matrix or call still looks unfinished, until the run is settled. It must not be cancelled or skipped.
+    if _has_newer_rules(tx):
+        # A kept matrix or call looks unfinished until `states.settle` is called. It must not be cancelled or skipped.
         stale = [one for one in stale if one.name not in command.kept]
     if rollback is None:
+        # Without an environment and a run, the reason does not say which deployment replaced the kept one.
         cancellation.cancel_unstarted(tx, stale, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
         return
     _prepare_rollback(tx, command, rollback, others, stale)
@@ -282,7 +297,12 @@ def _prepare_rollback(
     """Skip the tasks of a rollback run that have no part in the rollback, and let the run go first.
 
     Take a run in which `smoke-test` follows `deploy`, which needs `build`. If `deploy` is the task `rollback`, then
-    `smoke-test` is its follower, and all three tasks are involved.
+    `smoke-test` is its follower, and all three tasks are involved. These tasks are skipped:
+
+    1. the deployments to other environments,
+    2. the stale tests that are not involved, and
+    3. the tasks that did not succeed in the original run, unless they are required: the rollback task and its followers
+       that will run, with the tasks that those need and the calls that contain any of them.
     """
     needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (command.run_id,))}
     callers = calls.callers_in(tx, command.run_id)
@@ -291,12 +311,12 @@ def _prepare_rollback(
     with_followers = followers | {rollback.name}
     involved = all_needs_of(with_followers, needs)
     to_skip = other_deployments + [one for one in stale if one.name not in involved]
-    if environment_scopes.has_pauses(tx.db):
+    if _has_newer_rules(tx):
         tx.db.execute(_GO_FIRST, (command.run_id,))
         if rollback.name not in command.kept:
             pauses.note_rollback(tx, rollback)
-        # Also skip the tasks that did not succeed in the original run, unless a task that will run needs them.
-        required = all_needs_of(_tasks_that_will_run(with_followers, to_skip, needs), needs)
+        will_run = _tasks_that_will_run(with_followers, to_skip, needs)
+        required = all_needs_of(will_run, needs)
         required |= {call for name in required for call in calls_around(name, callers)}
         for position, name in tx.db.execute(_LEFT_BEHIND, (command.retry_of,)).fetchall():
             if name not in required:
@@ -311,10 +331,10 @@ def _tasks_that_will_run(names: set[str], to_skip: list[TaskKey], needs: dict[st
 
 
 def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskKey]) -> None:
-    """Skip a rollback run's deployments to other environments, so that only one environment is changed.
+    """Skip the tasks `others`, with their matrix jobs, in the run in which the task `rollback` rolls back.
 
-    `rollback` is the task that performs the rollback, and `others` are the tasks to skip. If the rollback task depends
-    on a skipped task, that dependency counts as satisfied. The remaining skipped tasks do not satisfy their dependents.
+    If `rollback` depends on a skipped task, that dependency counts as satisfied. The remaining skipped tasks do not
+    satisfy their dependents.
     """
     commit_statuses.note_rollback(tx, rollback.run_id)
     rows = tx.db.execute(_UNENDED, (rollback.run_id,)).fetchall()
@@ -362,9 +382,9 @@ def _matrices_to_copy(tx: Transaction, command: c.RetryRun) -> list[int]:
     earlier result or be skipped by the plan. Other matrices must be expanded into jobs again.
     """
     planned_skips = [name for (name,) in tx.db.execute(_PLANNED_SKIPS, (command.retry_of,)).fetchall()]
-    settled = {*command.kept, *planned_skips}
+    unchanged = {*command.kept, *planned_skips}
     rows = tx.db.execute(_MATRICES, (command.retry_of,)).fetchall()
-    return [position for position, needs in rows if settled.issuperset(json.loads(needs))]
+    return [position for position, needs in rows if unchanged.issuperset(json.loads(needs))]
 
 
 def _keep(tx: Transaction, command: c.RetryRun, reason: str) -> None:

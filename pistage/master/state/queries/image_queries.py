@@ -3,6 +3,9 @@
 A `bundle` is the digest that identifies stored files. A run is untrusted if an external contributor may have caused it,
 and the column `stranger` names that contributor. A "call" is a task that adds another pipeline's tasks to the run. A
 call with a matrix adds several copies of them, called "items".
+
+An agent uploads a built image only if a later task may use it. `dependents` finds those later tasks, and
+`may_name_images` and `runs_image` examine each. In both, `builder` is the name of the task that builds the image.
 """
 
 from __future__ import annotations
@@ -22,31 +25,33 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.file_queries import StoringAttempt
 from pistage.wire.stored_files import FoundImage
 
-# The images of a run. `ORIGINAL_TASK` includes those of tasks that were carried over from an earlier run.
+# The images of a run. Images are stored as artifacts, and `IS_IMAGE` recognizes them by name. `ORIGINAL_TASK` is the
+# pair (run id, position) of the task, or of the earlier task whose result it has taken over.
 _OF_RUN: Final = f"""
 SELECT artifact.name, bundle FROM task JOIN artifact ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
 WHERE task.run_id = ? AND {IS_IMAGE}
 """
-# Whether a row of `run` and the asking run are both untrusted with the same contributor, or else both trusted.
-# ?3 is whether the asking run is untrusted, and ?4 is its external contributor.
-_HAS_SAME_TRUST: Final = "IIF(is_untrusted, ?3 AND stranger = ?4, NOT ?3)"
-# The newest image with the artifact name ?1 that a run of the project ?2 has built with the same trust.
+# The newest image with the artifact name ?1 that a run of the project ?2 has built with the asking run's trust.
+# ?3 is whether the asking run is untrusted, and ?4 is its external contributor. The IIF offers an untrusted run's image
+# only to untrusted runs of the same contributor, and a trusted run's image only to trusted runs.
 # In SQLite, `CROSS JOIN` is an ordinary join that fixes the order in which the tables are read.
 _OF_PROJECT: Final = f"""
 SELECT bundle FROM artifact INDEXED BY artifact_by_image CROSS JOIN run ON run.id = artifact.run_id
 WHERE artifact.name = ?1 AND {IS_IMAGE} AND project = ?2
-  AND {_HAS_SAME_TRUST}
+  AND IIF(is_untrusted, ?3 AND stranger = ?4, NOT ?3)
 ORDER BY artifact.run_id DESC LIMIT 1
 """
-# The layer caches that an attempt may read, best first. All have the same `key`, and the text `files_hash` tells them
-# apart. `instr(a, b) = 1` means that `a` starts with `b`. The clauses are, in order:
+# The layer caches that an attempt may read, best first. All have the same `key`, and `files_hash` tells them apart.
+# Despite its name, that column is a composed name here: it starts with "build-layers-" and a hash that identifies the
+# build's secrets. `instr(a, b) = 1` means that `a` starts with `b`. The clauses are, in order:
+# - `CACHE_KEY` is the list of the columns in the table's primary key.
 # - The cache has the same owner as the attempt (?1 to ?6). So, unlike other caches, the layers of trusted runs are
 #   never offered to untrusted ones.
 # - It is of the attempt's Git ref (?7), or of the default branch.
 # - Its `files_hash` starts with the required prefix (?8).
-# - If its `files_hash` contains `OWN_REF`, only its own ref may read it.
-# - Caches that have files come first (`files = 0` is 1 for an empty one). Next are those that start with the preferred
-#   prefix (?9), then those of the same ref, and then the newest.
+# - If its `files_hash` contains the marker `OWN_REF`, only its own ref may read it.
+# - ORDER BY sorts by three comparisons, each 0 or 1. Caches that have files come before empty ones. Next are those that
+#   start with the preferred prefix (?9), then those of the same ref, and then the newest.
 _LAYERS: Final = f"""
 SELECT {CACHE_KEY}, bundle, used_at, run_id FROM cache
 WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = (?1, ?2, ?3, ?4, ?5, ?6, '{LAYERS_KEY}')
@@ -55,7 +60,8 @@ WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = 
 ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, files_hash
 """
 # 1 for a task that was copied for an item. Such a task belongs to a call (`call_of` is the call's position), is not a
-# matrix job (`leg_of` would be the matrix's position), and has a positive `item` in its plan (`spec`).
+# matrix job (`leg_of` would be the matrix's position), and has a positive `item` in its plan (`spec`). For other tasks
+# it is 0, or NULL if the plan has no `item`. It is therefore negated with `IS NOT 1`.
 _IS_OF_ITEM: Final = "IIF(call_of IS NOT NULL AND leg_of IS NULL, json_extract(spec, '$.item') > 0, 0)"
 # The table `own`: the task of the attempt with the given id, and then the matrix and the calls around that task.
 _OWN: Final = f"""own (run_id, position, name, parent, is_of_item) AS (
@@ -64,7 +70,8 @@ _OWN: Final = f"""own (run_id, position, name, parent, is_of_item) AS (
   UNION ALL SELECT run_id, task.position, task.name, call_of, {_IS_OF_ITEM}
   FROM own JOIN task USING (run_id) WHERE task.position = parent)"""
 # The table `planned`: the tasks that existed when the run was created. Matrix jobs and items are added later, at higher
-# positions. So this counts up from position 0, and stops at the first matrix job or task of an item.
+# positions. So this counts up from position 0, and stops at the first matrix job or task of an item. `own` only
+# supplies the run's id, from its one row without a parent.
 _PLANNED: Final = f"""planned (run_id, position) AS (
   SELECT run_id, 0 FROM own WHERE parent IS NULL
   UNION ALL SELECT run_id, task.position FROM planned CROSS JOIN task USING (run_id)
@@ -77,10 +84,10 @@ _ITEM: Final = """item (run_id, position) AS (
   WHERE call_of = item.position AND leg_of IS NULL)"""
 # The tasks that need an attempt's task, or a matrix or call around it. For example, if the attempt runs one job of the
 # matrix `build`, the query finds each task with `needs: [build]`.
-# - FROM: A run can have very many matrix jobs and items, so only `planned` and `item` are read. No other task can need
-#   a row of `own`.
+# - FROM: A run can have very many matrix jobs and items, so only `planned` and `item` are read. The other tasks are
+#   copies of a matrix or belong to other items, so their matrix or call stands for them.
 # - WHERE: The plan does not skip the task (`is_skip_planned` would be 1), and its `needs` names a row of `own`. For a
-#   call with items, `needs` is read from the task's plan (`spec`) instead of the column.
+#   call with items, `needs` is read from the task's plan (`spec`), because creating the items replaces the column.
 _DEPENDENTS: Final = f"""
 WITH RECURSIVE {_OWN},
 {_PLANNED},
@@ -122,7 +129,7 @@ async def find_image(snapshot: Snapshot, attempt: StoringAttempt, digest: str) -
 async def layers(snapshot: Snapshot, attempt: StoringAttempt, prefix: str, exact: str = "") -> list[Row]:
     """Return the layer caches that an attempt may read and whose `files_hash` has this prefix, best first.
 
-    A cache whose `files_hash` also starts with `exact` is preferred.
+    `exact` is a second prefix, which only affects the order: a cache whose `files_hash` starts with it is preferred.
     """
     parameters = (
         attempt.project,  # ?1

@@ -146,22 +146,35 @@ async def _first_rows(snapshot: Snapshot, sql: str, run_ids: Sequence[str], coun
     return rows
 
 
-# Parameters of the queries for `pipelines`: ?1 project, ?2 `after`, ?3 `name_part`, ?4 `count`, ?5 `among` as JSON or
-# NULL, ?6 `only_existing`, ?7 `with_unrun`. `latest` is the pipeline's latest run.
+# The function `pipelines` runs `_BY_NAME` or `_BY_ACTIVITY`, which are built from the fragments below. Both read:
+#
+#     SELECT cursor, name, active_at, is_absent, repository  -- of the pipelines that have runs (`_PIPELINES`)
+#     UNION ALL SELECT the same columns                      -- of those that have never run (`_UNRUN`)
+#     ORDER BY cursor LIMIT count
+#
+# The parameters are ?1 project, ?2 `after`, ?3 `name_part`, ?4 `count`, ?5 `among` as JSON or NULL, ?6 `only_existing`
+# and ?7 `with_unrun`. In the fragments, `pipeline` is the pipeline being examined, and `latest` is its latest run.
 
-# Whether a repository's pipeline is "absent". It is present if the repository still exists, and one of these holds:
+# The current commit of the default branch of `repository`.
+_CURRENT_COMMIT: Final = f"""(SELECT commit_id FROM head
+WHERE repository_id = repository.id AND ref = '{BRANCHES}' || default_branch)"""
+# The commit of the pipeline's latest run on that branch.
+_LAST_RUN_COMMIT: Final = f"""(
+SELECT git_commit FROM run INDEXED BY run_by_name_and_ref
+WHERE run.project = ?1 AND run.name = pipeline.name AND run.git_ref = '{BRANCHES}' || default_branch
+  AND run.repository_id IS NOT NULL
+ORDER BY run.id DESC LIMIT 1)"""
+# Whether the pipeline's repository still exists and has the pipeline. It does in each of these cases:
 # - The pipelines of its default branch have not been read (`pipelines` is NULL).
 # - They include this pipeline.
-# - The pipeline's latest run on that branch is for the branch's current commit. This counts even if the run only
-#   reports that no file could be read.
-_IS_ABSENT: Final = f"""(latest.repository_id IS NOT NULL AND NOT EXISTS (
-  SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = latest.repository AND (
-    repository.pipelines IS NULL OR pipeline.name IN (SELECT value FROM json_each(repository.pipelines))
-    OR (SELECT commit_id FROM head WHERE repository_id = repository.id AND ref = '{BRANCHES}' || default_branch) = (
-      SELECT git_commit FROM run INDEXED BY run_by_name_and_ref
-      WHERE run.project = ?1 AND run.name = pipeline.name AND run.git_ref = '{BRANCHES}' || default_branch
-        AND run.repository_id IS NOT NULL
-      ORDER BY run.id DESC LIMIT 1))))"""
+# - The pipeline has a run for the current commit. This covers a run that only reports an unreadable pipeline file.
+_IS_PRESENT: Final = f"""EXISTS (
+SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = latest.repository AND (
+  repository.pipelines IS NULL
+  OR pipeline.name IN (SELECT value FROM json_each(repository.pipelines))
+  OR {_CURRENT_COMMIT} = {_LAST_RUN_COMMIT}))"""
+# Only a pipeline that came from a repository can be absent.
+_IS_ABSENT: Final = f"(latest.repository_id IS NOT NULL AND NOT {_IS_PRESENT})"
 # `_PIPELINES` and `_UNRUN` are each the middle of a SELECT: `COLUMNS FROM TABLES WHERE CONDITIONS`. `_BY_NAME` and
 # `_BY_ACTIVITY` complete them as `SELECT cursor, {fragment} AND condition on the cursor`, and take the union of both.
 #
@@ -176,8 +189,10 @@ pipeline.name, latest.created_at AS active_at, {_IS_ABSENT} AS is_absent, (
   WHERE project = ?1 AND name = pipeline.name AND repository_id IS NOT NULL LIMIT 1) AS repository
 FROM pipeline CROSS JOIN run AS latest
 ON latest.id = (SELECT MAX(id) FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = pipeline.name)
-WHERE pipeline.project = ?1 AND instr(lower(pipeline.name), lower(?3)) > 0
-AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5))) AND NOT (?6 AND is_absent)
+WHERE pipeline.project = ?1
+AND instr(lower(pipeline.name), lower(?3)) > 0
+AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5)))
+AND NOT (?6 AND is_absent)
 AND NOT {is_remote_sql("latest")}
 """
 # This fragment is for pipelines that are on a default branch but have never run. `listed.value` is such a name. It
@@ -188,6 +203,7 @@ WHERE ?7 AND repository.project = ?1 AND instr(lower(listed.value), lower(?3)) >
 AND (?5 IS NULL OR listed.value IN (SELECT value FROM json_each(?5)))
 AND NOT EXISTS (SELECT 1 FROM run INDEXED BY run_by_name WHERE run.project = ?1 AND run.name = listed.value)
 """
+# The cursor is the pipeline's name, and a page starts after the name ?2.
 _BY_NAME: Final = f"""
 SELECT pipeline.name AS cursor, {_PIPELINES} AND pipeline.name > ?2
 UNION ALL SELECT listed.value, {_UNRUN} AND listed.value > ?2
@@ -201,7 +217,8 @@ UNION ALL SELECT '!' || listed.value, {_UNRUN} AND (?2 = '' OR '!' || listed.val
 ORDER BY 1 DESC LIMIT ?4
 """
 # ?1 is the project, ?2 the possible repository names as JSON, ?3 the pipeline, and ?4 the ref prefix of branches.
-# Manual runs do not count. If several repositories qualify, the one with the longest name wins.
+# Manual runs do not count, because `_LAST_RUNS_OF_REF` would not return them.
+# If several repositories qualify, the one with the longest name wins.
 _DEFAULT_BRANCH: Final = """
 SELECT default_branch FROM repository WHERE project = ?1 AND name IN (SELECT value FROM json_each(?2))
 AND EXISTS (
@@ -210,8 +227,11 @@ AND EXISTS (
     AND run.git_event IS NOT 'manual')
 ORDER BY length(name) DESC LIMIT 1
 """
-# The run columns for statistics. A `task_key` row exists only for a task with `reuse`, and an empty reason in it means
-# that a result was reused. A "hold" is the pause of a failed step for debugging.
+# The run columns for statistics:
+# - `TIMED_COLUMNS` are the run's id, number, state and times, as needed to draw its duration.
+# - `was_held` means that a failed step was paused for debugging.
+# - `has_hits` means that a task was a "hit": it reused an earlier result instead of running. A `task_key` row exists
+#   only for a task with `reuse`, and its reason is empty for a hit.
 _RUN: Final = f"""
 {TIMED_COLUMNS}, idle_before_start_ms, retry_of, git_commit, debugged IS NOT NULL AS is_debugged,
 EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held,
@@ -234,7 +254,7 @@ ORDER BY id DESC LIMIT ?3
 # the name of the pipeline that it runs, so COALESCE takes the first of these that exists:
 # 1. the name of the latest run of the schedule's file on the default branch,
 # 2. the name of the schedule's own latest run,
-# 3. the schedule's `action` or `definition`.
+# 3. the registered action that the schedule starts (`action`), or else its pipeline file (`definition`).
 _SCHEDULES: Final = """
 SELECT pipeline, spec, decided_until FROM (
   SELECT spec, decided_until, COALESCE(
@@ -251,11 +271,13 @@ WHERE pipeline IN (SELECT value FROM json_each(?2))
 _OF_RUNS: Final = "FROM json_each(?) AS asked CROSS JOIN task ON task.run_id = asked.value"
 # The task was executed to its end in this run. `kept_from` is set if its result was taken from another run.
 _HAS_RUN: Final = "task.attempt_id IS NOT NULL AND task.kept_from IS NULL AND task.finished_at IS NOT NULL"
+# The tasks that were executed or were hits. For a hit, `SAVED_MS` is the duration of the task whose result it reused.
 _TASKS: Final = f"""
 SELECT task.run_id, task.name, task.state, task.started_at, task.finished_at, task.reuse_state, {SAVED_MS} AS saved_ms,
   EXISTS (SELECT 1 FROM hold WHERE hold.run_id = task.run_id AND hold.task = task.name) AS was_held
 {_OF_RUNS} WHERE ({_HAS_RUN}) OR task.reuse_state = 'hit' LIMIT ?
 """
+# `SPEC` is the task's plan, or that of its matrix if it is a job without a plan of its own.
 _SPECS: Final = f"SELECT task.run_id, task.name, task.attempt_id, {SPEC} AS spec {_OF_RUNS} WHERE {_HAS_RUN} LIMIT ?"
 _STEPS: Final = """
 SELECT attempt_id, step.id, state, started_at, finished_at, cpu_ms, memory_bytes, EXISTS (

@@ -57,13 +57,18 @@ class StepRunner:
     """Runs the steps of one attempt and records which one failed first.
 
     A step has "ended" when its commands have exited, and is "finished" when its result has been reported. Its container
-    (`step.context`) is retired when every step in it has finished and saved its cache.
+    (`step.context`) is "retired", which removes it in the background, when every step in it has finished and saved its
+    cache. A cache is saved either after a certain step, or after the last step of its container.
+
+    `entry` is the attempt's record in the agent's journal on disk. `entry.assign` is the master's message that assigned
+    the attempt, with its task. `files` is the task's Git checkout, and `brake` receives the stops described below.
 
     After an agent restart, `run` is called for every step again. It continues from the progress in the journal, so a
     finished step does not run twice.
 
-    A "stop" is a request to end the attempt early, such as a cancellation. Many methods take `cases`, the step's `when`
-    conditions. They decide whether it is a cleanup step, such as one with `when: always`, which may run after a stop.
+    A "stop" is a request to end the attempt early, such as a cancellation. Many methods take `cases`, the `when`
+    conditions of the step and of the blocks around it. `_stops.is_over(cases)` tells whether a stop forbids that step
+    to start. A cleanup step, such as one with `when: always`, may still start until the time for cleanup is up.
 
     Masks are the values to hide from users. There are two sets:
 
@@ -266,7 +271,7 @@ class StepRunner:
         """Start a step, or continue a resumed one, and report its result. Return whether it counts as a success."""
         is_new = step.id not in self._progress.started
         if is_new and (step.cache is not None or self._tools.are_needed(step)):
-            await self._caches.restore(step, cases)
+            await self._caches.restore(step, cases)  # installs the tools too
         if is_new and step.tools and not self._has_containers:
             note_ignored_tools(self._entry, step)
         output = self._logs[step.id] = StepOutput(
@@ -279,9 +284,8 @@ class StepRunner:
         )
         active = ActiveStep(step=step, output=output, annotations=StepAnnotations(self._entry, step))
         output.settings.on_annotation = active.annotations.add
-        output.settings.delay = OutputDelay(
-            _OUTPUT_DELAY_S if is_new and not names_mask(step) else _LONG_OUTPUT_DELAY_S
-        )
+        needs_long_delay = not is_new or names_mask(step)
+        output.settings.delay = OutputDelay(_LONG_OUTPUT_DELAY_S if needs_long_delay else _OUTPUT_DELAY_S)
         try:
             result = await self._outcome(active, cases)
             result = await self._with_outputs(active, result)
@@ -318,7 +322,9 @@ class StepRunner:
             self._ended.add(step.id)
             self._step_ended.set()
         try:
-            await output.complete(commands=self._runner.count_of(step))
+            # The log ends with a marker for missing output if it `is_cut_off`, or lacks one of the started commands.
+            started_commands = self._runner.count_of(step)
+            await output.complete(commands=started_commands)
         except OutputRefusedError as refusal:
             if result is None or result.state is State.SUCCEEDED:
                 return results.failed(FailureClass.FAILURE, f"its log could not be stored: {refusal}")
@@ -380,7 +386,8 @@ class StepRunner:
 
     async def _finish(self, step: Step, result: Result, active: ActiveStep | None, cases: Cases = NO_CASES) -> bool:
         """Report a step's result, and return whether it counts as a success. `active` is None for a skipped step."""
-        stdout, stderr = (None, None) if active is None else active.output.ends()
+        stdout, stderr = (None, None) if active is None else active.output.ends()  # each log's length and checksum
+        # If caches may be due after this step, note that in the journal, so that a restarted agent still saves them.
         self._caches.begin_saving(step)
         await self._report(
             StepFinished(
@@ -394,7 +401,7 @@ class StepRunner:
                 usage=None if active is None else active.usage,
             )
         )
-        await self.holds.note_finished(step)
+        await self.holds.note_finished(step)  # if it was paused for debugging, the other steps may start again
         return await self._wrap_up(step, result, cases)
 
     async def _wrap_up(self, step: Step, result: Result, cases: Cases) -> bool:

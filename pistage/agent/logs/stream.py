@@ -11,6 +11,9 @@ confused with a response to a frame.
 Output moves from the queue `_waiting` to the queue `_under_way` when it is sent, and is dropped when it is
 acknowledged. To resend it, `_rewind` moves it back. After the master has reported its size limit, output goes to a
 third queue, `tail`, of which only the end is kept. Every `offset` is a byte position in the whole stream.
+
+A log that exceeds the limit gets two gaps. The first is sent at once, has no length, and marks where the log stops. The
+second is sent by `end_tail`, when the number of omitted bytes is known. It makes the master accept the tail.
 """
 
 from __future__ import annotations
@@ -124,8 +127,12 @@ class OutputStream:
     the older bytes in that buffer, and `end_tail` queues the remaining bytes for sending. `held_back` counts the bytes
     in `tail`, and `held` those in the other two queues.
 
-    A stream can end in three ways. `is_ended` means that the step prints no more. `is_hopeless` means that the master
-    has rejected the stream, which fails the step. `is_over` means that the master has no room even for the tail.
+    Normally, a stream first `is_ended`, when the step prints no more, and then `is_settled`, when the master has it
+    all. Three things can go wrong:
+
+    - `is_full`: the log has reached the size limit, so only its tail will be stored.
+    - `is_over`: the master has no room even for the tail, so all further output is discarded.
+    - `is_hopeless`: the master has rejected the stream permanently, which fails the step.
     """
 
     def __init__(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
@@ -149,7 +156,8 @@ class OutputStream:
         self._sent = self._answered = 0  # how many messages were sent and answered on the current connection
         # The messages up to this number have been queued again, so their original responses are out of date.
         self._last_superseded = 0
-        self._retry_at = _AT_ONCE  # the earliest monotonic time for sending; a rejection moves it into the future
+        # The earliest monotonic time for sending. It means "now", except during the pause after a rejection.
+        self._retry_at = _AT_ONCE
         self._sent_at = 0.0  # when the latest message was sent, in monotonic seconds
 
     @property
@@ -188,10 +196,10 @@ class OutputStream:
             return True
         if self._waiting or self._under_way or self.tail is not None or self.acked < self.end:
             return False
-        is_known = self._state is StreamSendState.KNOWN
-        is_empty = self._is_new and not self.end
-        # Wait for a new master to report its length, since it may lack data that the previous one had.
-        return is_known or is_empty
+        # A new master may lack data that the previous one had, so wait for its length, unless there is nothing to lack.
+        has_master_reported_length = self._state is StreamSendState.KNOWN
+        has_never_printed = self._is_new and not self.end
+        return has_master_reported_length or has_never_printed
 
     # --- input --------------------------------------------------------------------------------------------------
 
@@ -382,21 +390,23 @@ class OutputStream:
         reached its size limit.
         """
         self._answered += 1
-        if ack.length > self.acked:
+        has_stored_more = ack.length > self.acked
+        if has_stored_more:  # progress ends a refusal; a mere answer to the question about the length does not
             self.refusal = ""
-        if self._answered <= self._last_superseded:  # the message was resent, and the later response counts
-            if ack.length > self.acked:
+        is_outdated = self._answered <= self._last_superseded  # the message was queued again, and gets another response
+        if is_outdated:
+            if has_stored_more:
                 self._drop_acknowledged(ack)
             return
         if self._state in {StreamSendState.UNASKED, StreamSendState.ASKED}:
             self._state = StreamSendState.KNOWN
         elif ack.is_gap:  # unrelated to `QueuedGap`: the frame started beyond the master's copy, so send again
             self._rewind()
-        answered = self._under_way[0] if self._under_way else None
+        oldest_sent = self._under_way[0] if self._under_way else None  # responses come in order, so `ack` is for it
         if ack.length < self.acked:
             self._mark_lost(ack, at)
-        elif isinstance(answered, QueuedGap):
-            self._on_gap_ack(answered, ack)
+        elif isinstance(oldest_sent, QueuedGap):
+            self._on_gap_ack(oldest_sent, ack)
         else:
             self._drop_acknowledged(ack)
             if ack.is_full:
@@ -406,8 +416,9 @@ class OutputStream:
     def _on_gap_ack(self, gap: QueuedGap, ack: OutputAck) -> None:
         """Handle the master's acknowledgement of `gap`, a marker for output that is missing from the log.
 
-        Close the stream if the marker has a known length and the master reports that the log is at its size limit. The
-        master accepts nothing more in that case.
+        Here, `ack.is_full` means that the master had no room for the marker. If the marker covers bytes, later output
+        cannot be stored without it, so the stream is closed. A marker without a length shifts no offsets, so the stream
+        can continue without it.
         """
         self.refusal = ""
         has_known_length = gap.length != _UNKNOWN_LENGTH

@@ -11,8 +11,9 @@ Two older mechanisms remain for earlier command versions. Version 6 does not tra
 branch whose move the Git provider's history does not explain (`note_move`). Still earlier versions suspend each bound
 secret instead of the branch, in the table `suspension`.
 
-A row of `branch_suspension` is open until `renewed_at` is set. Its `branch` is "" for the whole repository. Its
-`former_id`, which is the parameter `:before` in the SQL, tells the cause:
+A row of `branch_suspension` is open until `renewed_at` is set. Its `branch` is "" for the whole repository. The column
+`former_id` holds the cause of the suspension, which is a commit id in only one of four cases. The SQL receives the
+cause as the parameter `:before`:
 
 - "": the branch was deleted, so its name may have been reused.
 - a commit id: the branch moved from that commit to `commit_id` (`:after`), and no recorded push explains it yet.
@@ -23,7 +24,10 @@ Commits that arrived up to `trusted_until` (`:until`) keep their rights. `is_nam
 default branch, or that a rule named it exactly. In the SQL, `:id` is the repository and `:at` the current time.
 
 For example, `main` loses its protection at 10:00 and regains it at 11:00. `note_protection` first opens a row with the
-cause "unprotected", which trusts the commits before 10:00. At 11:00 it sets `renewed_at`, and the row is retained.
+cause "unprotected", which trusts at most the commits before 10:00. At 11:00 it sets `renewed_at`, and keeps the row.
+
+This module only writes the rows. `master.secrets.suspended_branches` enforces them when a task needs a secret. If the
+Git provider may still explain a move or confirm a protection, the task waits there instead of failing.
 """
 
 from __future__ import annotations
@@ -45,9 +49,10 @@ NAMES_BRANCH: Final = """
 repository_id IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.repository_ids'))
 AND branch IN (SELECT '' UNION ALL SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.branches'))
 """
-#: SQL table and condition that find the open suspensions of the repository ?1 whose cause is not a deletion. These are
-#: its unconfirmed moves and, despite the names, also its "unprotected" and "unanswered" suspensions.
+#: SQL table: `branch_suspension`, read through the index that serves `IS_UNCONFIRMED`.
 MOVES: Final = "branch_suspension INDEXED BY unconfirmed_move"
+#: SQL condition: whether a row is an open suspension of the repository ?1 with any cause except a deletion. That is an
+#: unconfirmed move, "unprotected" or "unanswered".
 IS_UNCONFIRMED: Final = "repository_id = ?1 AND former_id != '' AND renewed_at IS NULL"
 #: SQL condition: whether a suspension is for a missing protection, or a missing answer about it. The `*` matches the
 #: suffix that `_SET_ENDED_ASIDE` adds.
@@ -61,8 +66,14 @@ WHERE project = (SELECT project FROM repository WHERE id = :id) AND json_valid(r
   AND (:branch = '' OR :branch IN (SELECT value FROM json_each(rule, '$.branches')))
 ON CONFLICT (project, secret, repository_id, branch) DO UPDATE SET reason = :reason, renewed_at = NULL
 """
+
+# SQL conditions: the open suspensions of one branch, and all rows of that branch.
 _OPEN: Final = "repository_id = :id AND branch = :branch AND renewed_at IS NULL"
 _OF_BRANCH: Final = "repository_id = :id AND branch = :branch"
+
+# --- statements for a branch's protection ---------------------------------------------------------------------------
+
+# `protected_branch` lists the branches that have been seen protected. Only those can lose their protection.
 _REMEMBER_PROTECTION: Final = "INSERT OR IGNORE INTO protected_branch (repository_id, branch) VALUES (:id, :branch)"
 # Deletes the branch's open "unanswered" suspension.
 _DELETE_UNANSWERED: Final = (
@@ -84,6 +95,9 @@ _FORGET_PROTECTION: Final = f"""
 DELETE FROM protected_branch WHERE {_OF_BRANCH}
 AND EXISTS (SELECT 1 FROM branch_suspension WHERE {_OPEN} AND former_id = 'unprotected')
 """
+
+# --- statements for opening a suspension ----------------------------------------------------------------------------
+
 # Selects the secrets that are currently suspended for a branch: those with a row in the older table `suspension`, and
 # those whose rule names the branch while it is suspended for a deletion.
 _SUSPENDED_SECRETS: Final = f"""
@@ -91,15 +105,20 @@ SELECT project, secret FROM suspension WHERE project = (SELECT project FROM repo
 UNION SELECT project, name FROM secret, branch_suspension
 WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN} AND former_id = '' AND {NAMES_BRANCH}
 """
-# Whether the branch is the default branch or "", or the rule of a secret or an environment names it exactly.
+# Whether the branch is the default branch or "", or the rule of a secret or an environment names it exactly. The
+# one-row table in the last line turns :id and :branch into the two columns that `NAMES_BRANCH` reads.
 _IS_NAMED: Final = f"""
 SELECT branch IN ('', default_branch) OR EXISTS (
   SELECT 1 FROM (SELECT project, rule FROM secret UNION ALL SELECT project, rule FROM environment) AS one
   WHERE one.project = repository.project AND {NAMES_BRANCH})
 FROM repository JOIN (SELECT :id AS repository_id, :branch AS branch) ON id = repository_id
 """
-# Opens a suspension, or reopens one with the same cause. `trusted_until` becomes the earliest of :until, the time of
-# the branch's recorded head if it has one, and the row's old value. Once `is_named` is true, it stays true.
+# Opens a suspension with the cause :before.
+#
+# - `MIN(:until, …)` is `trusted_until`. No commit that arrived after the branch's recorded head is trusted, so it is
+#   the time of that head if that is earlier than :until.
+# - `ON CONFLICT` reopens an existing row with the same cause. That can only make the row stricter: `trusted_until`
+#   keeps the earlier time, and `is_named` stays true.
 _SUSPEND_BRANCH: Final = f"""
 INSERT INTO branch_suspension (repository_id, branch, former_id, commit_id, reason, trusted_until, is_named, at)
 VALUES (:id, :branch, :before, :after, :reason,
@@ -109,6 +128,9 @@ ON CONFLICT (repository_id, branch, former_id) DO UPDATE SET commit_id = :after,
   trusted_until = MIN(trusted_until, excluded.trusted_until), is_named = MAX(is_named, excluded.is_named),
   at = :at, renewed_at = NULL
 """
+
+# --- statements for unconfirmed moves (command version 6) -----------------------------------------------------------
+
 # Makes the branch's unconfirmed move end at the commit :after. Version 6 has no other cause that is not "".
 _EXTEND_MOVE: Final = f"UPDATE branch_suspension SET commit_id = :after WHERE {_OPEN} AND former_id != ''"
 _UNCONFIRMED: Final = f"SELECT branch, former_id, commit_id FROM {MOVES} WHERE {IS_UNCONFIRMED} ORDER BY branch"
@@ -123,6 +145,9 @@ WITH RECURSIVE earlier (id) AS (
   UNION SELECT former_id FROM earlier JOIN push ON repository_id = ?1 AND ref = ?2 AND commit_id = earlier.id)
 SELECT id FROM earlier
 """
+
+# --- statements for renewals ----------------------------------------------------------------------------------------
+
 # The query of `branches_of`. `NOT MAX(…)` means that none of the branch's open suspensions is for a missing protection.
 _BRANCHES_OF_SECRET: Final = f"""
 SELECT repository_id, branch FROM secret, branch_suspension
@@ -148,7 +173,8 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_
             tx.db.execute(_SUSPEND_SECRETS, parameters)
         newly_suspended = set(tx.db.execute(_SUSPENDED_SECRETS, parameters)) - already_suspended
         for project, key in sorted(newly_suspended):
-            secret = name_of_value(key)
+            secret = name_of_value(key)  # a secret with several values has keys such as NAME#2
+            # `decide` writes an audit log entry for a change that no user has requested.
             tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
 
 
@@ -213,7 +239,10 @@ def confirm_moves(tx: Transaction, repository_id: str) -> None:
 
 
 def await_moves_again(tx: Transaction, repository_id: str) -> None:
-    """Restart the time for which tasks wait for unconfirmed moves, because the Git provider is reachable again."""
+    """Give the Git provider more time to explain the unconfirmed moves, because it is reachable again.
+
+    A task of such a branch waits for the explanation until a fixed time after the suspension's `at`, which is reset.
+    """
     tx.db.execute(_AWAIT_AGAIN, (repository_id, tx.at))
 
 

@@ -5,15 +5,23 @@ or sets keys of the Pistage step, `step.scope.step`. It works with these members
 
 - `given` holds the action's inputs that are not handled yet. Any that remain become a `todo`.
 - `source`, `lines` and `text` take an input out of `given`: as written, split into entries, or with its `${{ }}`
-  expressions evaluated. `ignore` drops inputs.
+  expressions evaluated. A "source" is an input as written.
+- `ignore` drops the inputs in a space-separated list. Its second argument is the reason that the user is told.
 - `word` converts a source to shell text for use in double quotes. `value` converts it to a template or, if only a
-  script can compute it, to `{from_env: VARIABLE}`.
+  script can compute it, to `{from_env: VARIABLE}`. Its second argument proposes the name of that variable.
 - `exports` passes inputs to the script in environment variables. `need` adds a tool that the script calls.
 - `prepare` adds a line to a script that runs before the step. `provide` defines the action's outputs for later steps.
 - `say` tells the user about a change in behavior.
 
 `step.job.contexts` holds what GitHub expressions can read, such as `steps.ID.outputs`. It is unrelated to a build's
 context, the directory from which an image is built.
+
+`step.scope.term` evaluates a source to a "term". Its class tells when the value is known:
+
+- `KnownTerm`: now, as for `${{ matrix.os }}`. `texts` has its value in each matrix job.
+- `PlannedTerm`: when a run is planned, as for `${{ github.ref }}`. `expression` is its value as a Pistage expression,
+  and `truth` is the condition under which GitHub treats it as true.
+- `RunningTerm`: only in a running step, as for `${{ secrets.TOKEN }}`.
 """
 
 from __future__ import annotations
@@ -108,6 +116,7 @@ def _login(step: ActionStep) -> str:
     script = f'{LOGIN} --username "{step.word(given["username"])}"{registry}\n'
     if export:
         script = f"{export}\n{script}"
+    # Later builds need these inputs for their own `login`, so save a copy of the step that still has them.
     step.job.logins.append(replace(step, given=given))
     step.job.has_docker_setup = True
     return script
@@ -174,7 +183,8 @@ def _context(step: ActionStep) -> tuple[str, str]:
     if step.job.contexts.has_own_script:  # an earlier step runs a script of the user
         step.say("the context is the workspace with the changes of earlier steps, and not the commit")
     context = of_git[1] or ""
-    if "BUILDKIT_CONTEXT_KEEP_GIT_DIR" not in step.given.get("build-args", ""):
+    wants_git_directory = "BUILDKIT_CONTEXT_KEEP_GIT_DIR" in step.given.get("build-args", "")
+    if not wants_git_directory:  # build from a copy without .git
         step.prepare(_COPY)
         context = posixpath.join(_CONTEXT, context).rstrip("/")
     return context, posixpath.join(context, dockerfile) if dockerfile else ""
@@ -187,6 +197,7 @@ def _bake(step: ActionStep) -> str:
         raise NotConvertedError("clone the 'source' with dep: Clone Repository, and run docker buildx bake")
     step.job.task.setdefault("checkout", {})
     step.job.has_checkout = True
+    # `type=gha` is the cache service of GitHub Actions, which an agent does not have.
     settings = [one for one in step.lines("set") if not re.search(r"cache-(?:from|to)=type=gha", one)]
     words = [f'--file "{step.word(one.removeprefix("cwd://"))}"' for one in step.lines("files", ",\n")]
     words += [f'--set "{step.word(one)}"' for one in settings]
@@ -253,8 +264,12 @@ def _condition(step: ActionStep, source: str) -> bool | str:
     if isinstance(term, RunningTerm):
         raise NotConvertedError("'push' depends on a secret or an earlier step: write it as a condition")
     if isinstance(term, KnownTerm):
-        truth = step.scope.rows.condition([job for job, text in term.texts.items() if text == "true"], step.scope.jobs)
-    else:  # the value is known only when the run is planned; `cases` has its possible values
+        # Build a condition on the matrix variables that selects the jobs in which the input is true.
+        true_jobs = [job for job, text in term.texts.items() if text == "true"]
+        matrix = step.scope.rows
+        truth = matrix.condition(wanted=true_jobs, jobs=step.scope.jobs)
+    else:
+        # The keys of `cases` are the term's possible values. For a string, `truth` would accept even "false".
         is_boolean = True in term.cases
         truth = term.truth if is_boolean else f"({term.expression}) | string | lower == 'true'"
     if truth in {"true", "false"}:
@@ -289,6 +304,7 @@ def _pairs(step: ActionStep, key: str, variable: str) -> Draft | list[Any]:
 
 
 def _secrets(step: ActionStep) -> dict[str, str]:
+    """Convert the `ID=${{ secrets.NAME }}` lines of the input `secrets` to a map from ID to Pistage secret."""
     pairs = (_unquoted(one).partition("=") for one in step.lines("secrets"))
     return {name: _secret(step, value) for name, _, value in pairs}
 
@@ -300,6 +316,7 @@ def _secret_in(step: ActionStep, source: str) -> str:
 
 
 def _secret(step: ActionStep, source: str) -> str:
+    """Convert `${{ secrets.HUB_TOKEN }}` to the name `hub-token`, and record that the pipeline needs that secret."""
     if (name := _secret_in(step, source)) in {"", "github_token"}:
         raise NotConvertedError(f"{shortened(source)} is not a stored secret: store it, and name it in 'build'")
     return step.job.conversion.secret(name)

@@ -6,7 +6,11 @@ are dropped.
 
 An `ExpressionScope` evaluates `${{ }}` expressions, and its `step` is the mapping that is being generated. Here that is
 the top level of the pipeline. An evaluated expression is a "term", and a `KnownTerm` is one whose value the importer
-could compute.
+could compute. Any other term can be turned into a Pistage expression with `scope.planned`, unless only a running step
+knows its value.
+
+`contexts` holds what the expressions can read. Its `values` maps names such as `github.event.release` to terms, its
+`workflow` is the workflow's name, and its `variables` collects the `vars.NAME` that have been read.
 """
 
 from __future__ import annotations
@@ -51,7 +55,8 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
         conversion.is_dropped = True
         return {}
     if not draft.get("on"):
-        draft["retry"] = 0  # no automatic retry, as in a file that has `on`
+        # GitHub never retries a job by itself. A pipeline with `on` does not either, but one without it would.
+        draft["retry"] = 0
         if "schedule" not in draft and "todo" not in draft:
             conversion.todo(draft, root, "no event starts this workflow: write 'on'")
     return draft
@@ -60,7 +65,7 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
 def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None) -> Draft:
     """Convert a workflow. `call` is None if its own events start it, and is set if another workflow calls it."""
     jobs = _jobs_to_convert(root, conversion, call)
-    draft: Draft = {"compat": "github", "timeout": "6h"}
+    draft: Draft = {"compat": "github", "timeout": "6h"}  # GitHub's default timeout for a job
     file_name = conversion.origin.rpartition("/")[2]
     contexts = call.contexts if call else WorkflowContexts(at=root, workflow=f".github/workflows/{file_name}")
     scope = ExpressionScope(conversion=conversion, look_up=contexts.look_up, step=draft)
@@ -88,7 +93,7 @@ def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None)
             call.jobs = converter.convert(jobs, JobCondition(events=call.events))
         else:
             events = frozenset(events_in(root.get("on")).keys() - {"workflow_call"})
-            converter.convert(jobs, _start_of(events, contexts, converter))
+            converter.convert(jobs, _condition_of_all_jobs(events, contexts, converter))
         draft["tasks"] = converter.tasks
 
     # A function converts its key, a string is the reason to drop the key, and None leaves the key to `converter`.
@@ -129,9 +134,13 @@ def _inherited_by_jobs(root: MapNode, call: WorkflowCall | None, *, is_env_by_ta
 
 
 def _finish_secrets(draft: Draft, root: MapNode, conversion: Conversion) -> None:
-    if not any(map(needs_its_secrets, draft.get("tasks", {}).values())):
+    """Adjust the pipeline's top-level secrets, and the list of secrets that the user must store."""
+    # At GitHub, a missing secret is empty. Imitate that, unless a deployment or a build would get empty credentials.
+    deploys_or_builds = any(map(needs_its_secrets, draft.get("tasks", {}).values()))
+    if not deploys_or_builds:
         make_secrets_optional(draft)
     note_shared_secrets(draft, root.get("env") or root, conversion)
+    # `TOKEN` is the name of the secret that stands in for GITHUB_TOKEN. List it only if the draft still refers to it.
     is_token_used = f": '{TOKEN}'" in repr(draft)  # searches the values of the draft at every depth
     if not is_token_used:
         conversion.secrets.pop(TOKEN, None)
@@ -155,7 +164,7 @@ def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
     return report_conversion(root, report, converted_workflow, "a GitHub Actions workflow")
 
 
-def _start_of(events: frozenset[str], contexts: WorkflowContexts, jobs: WorkflowJobs) -> JobCondition:
+def _condition_of_all_jobs(events: frozenset[str], contexts: WorkflowContexts, jobs: WorkflowJobs) -> JobCondition:
     """Return the condition that all jobs share, for GitHub events that occur less often than their Pistage equivalents.
 
     `merge_group` alone must not run for ordinary pull requests. `release` must not run for every tag, so it gets an
@@ -163,13 +172,16 @@ def _start_of(events: frozenset[str], contexts: WorkflowContexts, jobs: Workflow
     """
     conditions: tuple[str, ...] = ()
     if "merge_group" in events and "pull_request" not in events:
+        # Pistage runs a merge queue as a pull request. `IS_QUEUED` is the condition that recognizes such a run.
         conditions = (f".git.event != 'pull_request' or {IS_QUEUED}",)
     # `if_green` is the condition while no earlier job has failed, and `exact` the condition for any earlier results.
+    # `both` joins conditions with `and`.
     start = JobCondition(events=events or frozenset({"push"}), if_green=conditions, exact=both(conditions))
-    has_release_event = "github.event.release" in contexts.values
+    has_release_event = "github.event.release" in contexts.values  # `set_events` adds it when it converts `release`
     if not has_release_event:
         return start
     approve = {"self": True, "message": "Release {{ .git.tag }}?"}
+    # A gate is a task without work. In a run that is not for a tag, this one is skipped and must not block the jobs.
     name = jobs.add_gate("approve-release", {"when": IS_TAG, "approve": approve})
     is_approved = f"{task_reference(name)}.state in ['succeeded', 'skipped']"
     # `waits` has the tasks that a job must list in `needs`, and `earlier` has all tasks that come before it.
@@ -203,7 +215,8 @@ def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
     # `texts` has one value for each matrix job. The top level has no matrix, so there is only job 0.
     always_cancels = isinstance(cancels, KnownTerm) and cancels.texts[0] == "true"
     overflow = "cancel-old" if always_cancels else "queue"
-    cancels_per_ref = always_cancels and ".git." in group
+    group_depends_on_git = ".git." in group  # as in `ci-{{ .git.ref }}`
+    cancels_per_ref = always_cancels and group_depends_on_git
     if not cancels_per_ref:
         scope.conversion.change(
             node, "'concurrency': runs are queued, never dropped, unless a newer run of their ref cancels them"

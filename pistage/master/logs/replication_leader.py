@@ -6,13 +6,22 @@ first promises to reject earlier leaders. Their copies of a log are ranked by th
 length. The copy with the highest rank contains everything that was acknowledged. (Raft §5.4.1 elects the candidate with
 such a log. Here the leader is already chosen, so it copies what it lacks.)
 
-That query is called a "survey". After a run's survey, the leader catches up. If the run is to be written to or repaired
-(`is_written`), the leader also "opens" it: from then on, its frames are stored and sent to the followers. A frame is
-"unstored" while it waits for that, and "unreplicated" from its local write until enough masters have it.
-
 A "frame" is a chunk of a step's output, and a "record" is its entry in the run's log index. An `Extent` tells how much
-of a run's log one master has. A "feed" sends logs to one follower. As in Raft §5.3, a follower's position has `match`,
-the number of records that it has stored, and `next`, the next record to send.
+of a run's log one master has. In each term, a run passes through these stages:
+
+1. Survey: the leader asks the voters for their extents, as described above.
+2. Catch-up: it copies what it lacks. Clients can now read the log.
+3. Open: it stores new frames and sends the log to the followers. This happens only if `run.is_written` requests it,
+   because a frame has arrived or a follower's copy needs repair.
+
+A frame is "unstored" while it waits for stage 3, and "unreplicated" from its local write until enough masters have it.
+
+A "feed" sends logs to one follower. To "offer" it a run adds the run to its send queue, `feed.due`. `FeedPolicy` offers
+new frames first to as few followers as an acknowledgement needs, and postpones the others. As in Raft §5.3, a
+follower's position has `match`, the number of records that it has stored, and `next`, the next record to send.
+
+Older logs are repaired by a periodic comparison with each follower, also called a "sweep". It compares "inventories",
+which are pages of extents, newest run first. A `LogScan` chooses the pages.
 
 A `fit` tells whether a batch of records continues a master's copy of a log. If it does (`is_taken`), `count` is the
 copy's new length. Otherwise `count` is the record from which to try again.
@@ -66,12 +75,12 @@ from pistage.wire.log_replication import (
 log = logging.getLogger(__name__)
 
 SURVEYED_AT_ONCE = 128
-LISTED_AT_ONCE = 500
-_ASK_S = 2.0
-_FETCH_S = 15.0
+LISTED_AT_ONCE = 500  # runs in one page of an inventory
+_ASK_S = 2.0  # timeout of a survey
+_FETCH_S = 15.0  # timeout of a request for records or for an inventory
 _FETCHES_AT_ONCE = 4
 _UNSTORED_BYTES_MAX = 64 * limits.MIB
-_RUNS_MAX = 4096
+_RUNS_MAX = 4096  # with this many runs in memory, idle ones are evicted
 _SWEEP_PAUSE_S = 0.05
 _SWEPT_AT_ONCE = 64  # the periodic comparison with a follower pauses while more runs than this await their repair
 _NEVER = float("-inf")  # a follower's `compared_at` if it was never compared, or has been unreachable since
@@ -98,6 +107,8 @@ class ReplicationLeader:
     """Replicates logs during one of this master's terms as leader.
 
     Run `serve` while the term lasts, then call `close`.
+
+    `inventory` lists this master's logs by looking the runs up in the cluster state. Without it, `store` lists them.
     """
 
     def __init__(
@@ -250,7 +261,10 @@ class ReplicationLeader:
             self._store.signals.wake(run.run_id)
 
     async def _expire_frames(self) -> None:
-        """Periodically fail the frames that have waited too long. A lone master pauses this while it has no frames."""
+        """Periodically send the postponed copies, and fail the frames that have waited too long.
+
+        A lone master pauses this while it has no frames.
+        """
         while True:
             if not self._others and all(run.is_idle for run in self._runs.values()):
                 self._has_frames.clear()
@@ -426,7 +440,8 @@ class ReplicationLeader:
                     ours = await self._fetch_missing(run.run_id, best, theirs[best], ours.count)
             is_opening = run.is_written  # read once, because a write may be requested during the next await
             if is_opening and self._others:
-                # If the log has records of earlier terms, this appends a record that marks the start of this term.
+                # If the log has records of earlier terms, this appends an empty record of this term. Copies are ranked
+                # by their last term, so this one then outranks any copy that an earlier leader left on another master.
                 ours = await self._store.begin_term(run.run_id, self.term)
         except PistageError as refusal:
             self._last_error = str(refusal)
@@ -474,6 +489,7 @@ class ReplicationLeader:
                 continue
             if not answer.records:
                 break
+            # `stubs` are pointers to logs that are only in the archive.
             batch = RecordBatch(run_id, start, before, answer.records, answer.data, answer.stubs)
             (fit,) = await self._store.extend(self.term, (batch,))
             start = fit.count
@@ -487,7 +503,8 @@ class ReplicationLeader:
     async def _serve_follower(self, feed: FollowerFeed) -> None:
         """Send new logs to a follower, and periodically compare the older logs and repair any differences."""
         name = f"logs-of-{quote(feed.node_id, safe='')}"
-        # The scan also checks the oldest runs once, since an interrupted catch-up leaves those undone.
+        # Repairs go from new runs to old ones, so an interrupted repair leaves the oldest runs undone. The scan
+        # therefore also checks those once.
         find_oldest_page = self._inventory.after_oldest if self._inventory else None
         scan = LogScan(self._store.directory, name, partial(self._compare_with, feed), oldest=find_oldest_page)
         async with asyncio.TaskGroup() as tasks:
@@ -520,8 +537,9 @@ class ReplicationLeader:
         # back from the other.
         dropped = await self._dropped(list(differing)) if differing else ()
         differing = {run_id: count for run_id, count in differing.items() if run_id not in dropped}
-        for run_id, count in differing.items():
-            await self._resync(run_id, feed, count, has_lost=count < acknowledged.get(run_id, 0))
+        for run_id, followers_count in differing.items():
+            has_lost = followers_count < acknowledged.get(run_id, 0)
+            await self._resync(run_id, feed, followers_count, has_lost=has_lost)
         # Run ids sort by age, so the ids below `next_before` belong to the next page.
         with_logs = {one.run_id for one in (*ours, *answer.extents) if one.count and one.run_id >= next_before}
         return next_before, _next_page_may_differ(feed, with_logs, differing=set(differing), opened=set(acknowledged))
@@ -537,7 +555,7 @@ class ReplicationLeader:
         if has_lost and run.is_open:  # the follower has less than it acknowledged: its disk was replaced or damaged
             log.warning("run=%s master=%s has lost logs: sending them again", run_id, feed.node_id)
             position.match = position.next = count
-        if not run.is_open:
+        if not run.is_open:  # only an open run is sent to the followers, so have it opened
             self._request_survey(run, is_written=True)
         elif position.match < run.count:
             feed.offer(run)

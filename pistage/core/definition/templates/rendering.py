@@ -9,6 +9,11 @@ A template has one of four results:
 
 "Lint" checks a file without starting a run, so parameters may still lack their values.
 
+A `Scope` has the parameters that are visible at one place in a file (`entries`). `is_root` is false inside an action,
+and `is_skipped` is true in a task or step that will not run. `declared` has the names of the file's inputs. If it is
+None, the file accepts (`may_take`) any parameter. A `report` collects the errors of one file, which may be an action
+(`is_of_action`). The "logical date" is the date and time that a run is for, which templates read as `.schedule`.
+
 "Free text" is a string that an outsider chooses. It is rejected wherever it could become code. There are two kinds:
 
 - Commit text, such as a commit message, comes from the commit's author. See `refuse_free_text`.
@@ -149,11 +154,15 @@ class Renderer(Mutable, kw_only=False, dict=True):
 
     One renderer serves a whole plan, so that all templates share one budget for time and memory (`fuel`).
 
-    With `is_strict`, a parameter without a value is an error. Without `is_strict`, as in lint, the template's result is
-    marked as unknown. If the template is in the top-level file, the parameter is recorded in `needed`, since a run must
-    supply it. If the template is in an action, a warning is reported.
+    `is_strict` is unrelated to strict projects. With it, a parameter without a value is an error. Without it, as in
+    lint, the template's result is marked as unknown. If the template is in the top-level file, the parameter is
+    recorded in `needed`, since a run must supply it. If the template is in an action, a warning is reported.
 
-    Each public method for rendering is named after what it renders: `node`, `map`, `scalar`, `settings`, `code`.
+    The public methods for rendering are named after what they render, and form three groups:
+
+    - `node`, `map`, `scalar`, `settings` and `code` return YAML nodes, in which each template has become a string.
+    - `value` and `condition` return a value with its type. For example, `{{ .sizes }}` can yield a list.
+    - `entries` and `defaults` turn a `with` mapping into parameters.
 
     The renderer is passed to all parts of the planner, so it also carries state that this module does not use:
 
@@ -173,7 +182,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     time: ScheduledTime | None = None  # the logical date; None in lint
     is_latest: bool = True  # `time` is the most recent occurrence of the run's schedule
     upstream: ScopedParameter | None = None  # `.after`, if the run has it
-    is_dated: bool = False  # a file may have read the logical date
+    is_dated: bool = False  # a file may have read the logical date, so the planner stores that date in the plan
     skips_by_git: bool = False  # a condition or a matrix that reads the Git context may skip steps
     skips_unchanged: bool = False  # `changed` skips a task
     conditions: dict[object, ScalarNode] = field(default_factory=dict)  # the root file's values of `when`, by position
@@ -496,7 +505,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
         scope = replace(given, entries=entries)  # shares `entries`, so it sees each default that the loop adds
         written = {} if node is None else node.entries
         for name, item in written.items():
-            if name not in entries and not is_null(item) and len(entries) <= limits.PARAMETERS_MAX:
+            is_within_limit = len(entries) <= limits.PARAMETERS_MAX  # otherwise `check_names` reports an error below
+            if name not in entries and not is_null(item) and is_within_limit:
                 entries[name] = self._entry(item, scope, report, origin)
         check_names(scope, report, node)
         return scope
@@ -611,12 +621,14 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _special_text(
         self, node: ScalarNode, template: Template, scope: Scope, report: DocumentReport, may_have: SpecialValues
     ) -> ScalarNode | None:
-        """Render a template that reads secrets, or defer one that reads values known only during the run.
+        """Handle the cases in which a template needs more than plain rendering, in this order:
 
-        `may_have` specifies which of these two kinds of value the current pipeline key allows. Any other use is
-        reported as an error.
+        1. An invalid use of `.git`, `.schedule` or `.after` is an error, and gives a placeholder.
+        2. Input text is an error unless `may_have` allows it. Either way, rendering continues.
+        3. A late value gives a `RuntimeString`, or a placeholder if `may_have` does not allow it.
+        4. A secret gives a `SecretText`, or a placeholder if `may_have` does not allow it.
 
-        Return None if the template uses neither kind. The caller then renders it normally.
+        Return None if the caller should render the template normally.
         """
         names = template.names | template.optional
         problems = self._problems_of_built_ins(template, names, scope)
@@ -685,6 +697,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 report.warn(node, "late-value", message, hint)
             return self._report_missing(node, unknown, template.names - late, scope, report)
         if scope.secret_names_in(template.names | template.optional):
+            # If the only late value is a listed matrix, a later pass knows it, and can combine it with the secret.
             if not self.matrix.defer(late, scope):
                 message = "a template cannot combine a secret parameter with a runtime expression"
                 report.error(node, "secret-value", message, "build the string in a step")
@@ -710,6 +723,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
             message = f"the parameter '{name}' is a stored secret, so it cannot be part of another string here"
             report.error(node, "secret-value", message, "pass it on unchanged, or build the string in a step")
             return None
+        # `secret` includes the inputs that are merely declared secret, while `has_secret` requires a secret value. Lint
+        # cannot know which values a run will supply, so there the result stays secret.
         has_only_defaults = self.is_strict and not any(map(scope.has_secret, secret))
         if has_only_defaults:
             return str(text)  # turns a `SecretText`, which is a subclass of `str`, into a plain string

@@ -6,6 +6,19 @@
   if it continues from exactly this time.
 - `fence` is the log index of the schedule's last change. A decision that was made for another fence is rejected.
 
+The leader sends each decision as a `Fire`, which is called `one` here. Its main fields are:
+
+- `after`: the value of `decided_until` from which the leader started.
+- `nominal`, `until` and `count`: the first and last occurrence that it decides, and their number. `until` is None for
+  a single occurrence. After an outage, one decision can cover many missed ones.
+- `plan`: an index into the command's plans, or None for no run. A `Draft` is such a plan, prepared for creating runs.
+- `scheduled`: the date and time that the run is for. It is set if several occurrences share one plan.
+
+For example, an hourly schedule that is processed up to 09:00 next gets a decision with `after` 09:00 and `nominal`
+10:00. Applying it creates the run and moves `decided_until` to 10:00.
+
+`command.since` is the time on the leader's clock before which the occurrences of a new or resumed schedule get no run.
+`known_by` lists the users who created the API token that stored a schedule. They count as its owners too.
 Each id that is appended to `tx.schedules` tells the leader to read that schedule again.
 """
 
@@ -50,7 +63,7 @@ _KEEP_DECIDED_UNTIL: Final = 0
 
 
 class _Stored(NamedTuple):
-    """A row of `_OF_DEFINITION`, without the name."""
+    """The columns that `put` compares with a new version of a schedule: a row of `_OF_DEFINITION`, without the name."""
 
     id: str
     is_enabled: int
@@ -95,8 +108,8 @@ _DECIDE = "UPDATE schedule SET decided_until = ? WHERE id = ?"
 _RECORD_FIRE = """
 INSERT INTO fire (schedule_id, nominal, until, count, outcome, run_id, at, reason) VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
-#: Deletes the recorded occurrences of a schedule, except the newest `:kept + 1`. The subquery skips `:kept` rows, and
-#: so finds the oldest occurrence that stays.
+#: Deletes a schedule's old occurrences. The subquery finds the oldest one that stays. To keep 100, it must skip the
+#: newest 99, so `:kept` is one less than the number to keep.
 _FORGET = """
 DELETE FROM fire WHERE schedule_id = :id AND nominal < (
   SELECT nominal FROM fire WHERE schedule_id = :id ORDER BY nominal DESC LIMIT 1 OFFSET :kept)
@@ -186,8 +199,11 @@ def _insert(
             known_by_column(command.known_by),
         ),
     )
-    if former_id and removed_schedules.revive(tx, former_id) == PAUSED_BY_HAND:  # it was renamed while paused
-        _pause(tx, former_id, PAUSED_BY_HAND)
+    if former_id:
+        # `revive` copies the removed schedule's progress. After a rename, it also returns why that one was paused.
+        former_paused_reason = removed_schedules.revive(tx, former_id)
+        if former_paused_reason == PAUSED_BY_HAND:
+            _pause(tx, former_id, PAUSED_BY_HAND)
     tx.schedules.append(schedule_id)
 
 
@@ -209,7 +225,8 @@ def _update(tx: Transaction, command: c.PutSchedules, new: c.NewSchedule, stored
     has_same_times = _times_of(stored.spec) == _times_of(spec)
     if not has_same_times:
         backfill_rows.stop(tx, stored.id, "the cron expression or the time zone of its schedule was changed")
-        if backfill_rows.has_intervals(tx.db):  # every master is recent enough for the extended schedule history
+        can_all_masters_store_change_time = backfill_rows.has_intervals(tx.db)
+        if can_all_masters_store_change_time:
             tx.db.execute("UPDATE schedule SET retimed_at = ? WHERE id = ?", (command.since, stored.id))
     if has_same_settings and has_same_pipeline and not is_taken_over and stored.is_enabled == is_enabled:
         return
@@ -287,10 +304,11 @@ def delete(tx: Transaction, command: c.DeleteSchedule) -> dict[str, object]:
 def drop(tx: Transaction, schedule_id: str) -> None:
     """Delete a schedule by id, even if it is declared in a repository's pipeline file."""
     notices.forget_schedule(tx, schedule_id)
-    if backfill_rows.has_intervals(tx.db):
+    can_all_masters_keep_history = backfill_rows.has_intervals(tx.db)
+    if can_all_masters_keep_history:
         backfill_rows.stop(tx, schedule_id, "its schedule was renamed or removed")
         removed_schedules.keep(tx, schedule_id)  # a later schedule may take over its history
-    else:  # some master is too old to keep the history of a removed schedule
+    else:
         removed_schedules.delete_history(tx, schedule_id)
     tx.db.execute(_DELETE, (schedule_id,))
     tx.schedules.append(schedule_id)
@@ -390,7 +408,9 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     schedule: Schedule = codec.from_json(Schedule, known.spec)
     until = one.nominal if one.until is None else one.until
     dependent = _dependent_of(tx, known)
-    stop_reason = "" if one.plan is None else owners.refusal_of(tx, known.project, known.owner, dependent)
+    stop_reason = ""  # why the owner may no longer start runs; checked only if a run is to be created
+    if one.plan is not None:
+        stop_reason = owners.refusal_of(tx, known.project, known.owner, dependent)
     made_before = tx.db.execute(_MADE_BEFORE, (known.id, one.nominal)).fetchone()
     # One decision may cover a range of missed occurrences. An existing run accounts only for the first of them.
     is_missed_range = one.plan is None and until != one.nominal
@@ -424,7 +444,10 @@ def _create_run(
     source: str,
     dependent: tuple[DependentKind, str],
 ) -> _FireResult:
-    """Create the run for an occurrence, unless the schedule's overlap policy refuses it."""
+    """Create the run for an occurrence, unless the schedule's overlap policy refuses it.
+
+    `source` is the text of the pipeline file that was planned, or "" if that is the text which the schedule stores.
+    """
     is_refused = bool(draft.plan.refusal)  # a rejected run finishes immediately, so it cannot overlap
     draft = draft if is_refused else _in_own_group(draft, known, schedule)
     trigger = Trigger(kind=Starter.SCHEDULE, name=known.name, nominal=one.nominal)

@@ -3,6 +3,17 @@
 A join token is valid only under the cluster token that it was created with, whose digest is in its column `token`.
 Older masters left that column NULL, and `COALESCE(token, ?) = ?` accepts such a join token too. The column `once` is
 "fresh" or "spent" for an agent that runs only one task, and NULL for any other.
+
+The main tables are:
+
+- `agent_invitation`: the join tokens. Two imported SQL expressions read such a row. `AGENTS_LEFT` is how many more
+  agents can join with it. `IS_OPEN` is true if it is neither expired nor used up, and its creator's session or API
+  token is still valid.
+- `agent_credential`: the secret of each agent that has joined. `invitation` is the digest of its join token, from which
+  `granted_name` and `labels` were copied.
+- `agent`: the registered agents. An agent that has joined but never connected has no row.
+- `token`: API tokens. This table is unrelated to the column `token` above.
+- `login` and `login_link`: browser sessions, and links that start one.
 """
 
 from __future__ import annotations
@@ -111,6 +122,7 @@ async def is_enrollment_closed(snapshot: Snapshot, agent_id: str, token_digest: 
     The result is False for an agent that is already registered. `token_digest` is the digest of the current cluster
     token.
     """
+    # Under the key `CLOSED_TOKEN`, `meta` holds the digest of the cluster token that new agents may not use.
     sql = "SELECT 1 FROM meta WHERE key = ? AND value = ? AND NOT EXISTS (SELECT 1 FROM agent WHERE id = ?)"
     return await snapshot.row(sql, (CLOSED_TOKEN, token_digest, agent_id)) is not None
 
@@ -159,9 +171,11 @@ async def credentials_to_refresh(snapshot: Snapshot, now: int, *, seen_before: i
 async def is_adoption_due(snapshot: Snapshot, token_digest: str) -> bool:
     """Return whether any stored join token or agent credential is in an outdated form.
 
-    If so, the leader must propose the Raft command `AdoptAdmissions` to update them. A join token is outdated if it is
-    not linked to the current cluster token, whose digest is `token_digest`. A credential is outdated if a master of an
-    older release created it.
+    If so, the leader must propose the Raft command `AdoptAdmissions`, which handles three cases:
+
+    - It deletes the join tokens of any cluster token but the current one, whose digest is `token_digest`.
+    - It links the join tokens that older masters created to the current cluster token.
+    - It upgrades the credentials that older masters created.
     """
     return bool(await snapshot.value(_IS_ADOPTION_DUE, (token_digest,)))
 
@@ -182,24 +196,26 @@ async def is_name_reserved(snapshot: Snapshot, name: str, now: int) -> bool:
     return bool(await snapshot.value(_IS_NAME_RESERVED, (now, name)))
 
 
-#: The parameters are `seen_before`, `obsolete_before`, `now` and the limit. `at` is when a credential was last marked
-#: as in use. The two branches of the CASE are:
-#:
-#: - The agent is registered. Its credential must be marked again if it is valid and `at` <= `seen_before`.
-#: - The agent is not registered. Its credential must be deleted if `at` <= `obsolete_before`, and its join token is
-#:   gone or has expired by `now`.
-_TO_REFRESH = """
-SELECT digest, agent_id IN (SELECT id FROM agent) AS is_known FROM agent_credential
-WHERE CASE WHEN agent_id IN (SELECT id FROM agent) THEN revoked_at IS NULL AND at <= ?
-  ELSE at <= ? AND invitation NOT IN (SELECT digest FROM agent_invitation WHERE ends_at > ?) END
+#: The next three are conditions on a row of `agent_credential`. Its `at` is when it was last marked as in use.
+_IS_REGISTERED: Final = "agent_id IN (SELECT id FROM agent)"
+#: It is valid, and was last marked by the time `seen_before`, which is the parameter.
+_NEEDS_NEW_MARK: Final = "revoked_at IS NULL AND at <= ?"
+#: It was last marked by `obsolete_before`, and its join token is gone or has expired by `now`. Both are parameters.
+_IS_OBSOLETE: Final = "at <= ? AND invitation NOT IN (SELECT digest FROM agent_invitation WHERE ends_at > ?)"
+#: The query of `credentials_to_refresh`. The last parameter is the size of the batch.
+_TO_REFRESH = f"""
+SELECT digest, {_IS_REGISTERED} AS is_known FROM agent_credential
+WHERE CASE WHEN {_IS_REGISTERED} THEN {_NEEDS_NEW_MARK}
+  ELSE {_IS_OBSOLETE} END
 ORDER BY at, digest LIMIT ?
 """
 _IS_ADOPTION_DUE: Final = """
 SELECT EXISTS (SELECT 1 FROM agent_invitation WHERE token IS NOT ?)
 OR EXISTS (SELECT 1 FROM agent_credential WHERE granted_from IS NULL)
 """
-#: An agent that joined under older masters has no granted name or labels until `AdoptAdmissions` upgrades its
-#: credential. Meanwhile, it has the name and labels that it last registered with (`agent.name` and `agent.info`).
+#: The query of `grant`. Each COALESCE prefers the credential's own column. A credential that older masters created
+#: (`granted_from IS NULL`) has no name or labels until `AdoptAdmissions` upgrades it. The fallbacks are then the name
+#: and labels that the agent last registered with: `agent.name`, and the labels in the JSON column `agent.info`.
 _GRANT: Final = """
 SELECT granted_name, once,
   COALESCE(credential.name, CASE WHEN granted_from IS NULL THEN agent.name END) AS name,

@@ -6,6 +6,8 @@ it lacks its approval (a "gate") or because a newer one superseded it. A commit 
 A commit may need no run of a pipeline file, for example if the files that it watches are unchanged. The column
 `head.skips` lists these pipeline files for the ref's latest commit, as in `{"docs.yml": "RUN_ID", "nightly.yml": ""}`.
 The value is the id of the earlier run whose result still applies, or "" if there is no such run.
+
+Run ids sort by creation time, so `MAX(id)` is the newest run. A "delivery" is an entry of the event history.
 """
 
 from __future__ import annotations
@@ -37,8 +39,9 @@ _HEADS: Final = "SELECT ref, commit_id, at, pull_request, files, skips FROM head
 #:
 #: - `state` is 'succeeded' for a run that was cancelled only because of ignored deployments (`is_undeployed`).
 #: - `failed_before` is a JSON list of the tasks that failed earlier for the same commit. They are never ignored.
-#: - `has_deployments` means that the run's deployments can make the check differ from `state`. It is false for a
-#:   finished run without such earlier failures.
+#: - `debugged` is not NULL if a user had a debug shell in the run.
+#: - `has_deployments` tells `state_of_check` to compute the state from the run's tasks. That needs a trusted run with
+#:   deployments (`HAS_DEPLOYMENTS`) that is unfinished or has earlier failures. For any other run, `state` is used.
 CHECKED_RUN: Final = f"""
 SELECT id, git_file, git_event, IIF(is_undeployed, 'succeeded', state) AS state, debugged, failed_before,
   (finished_at IS NULL OR failed_before != '[]') AND {HAS_DEPLOYMENTS} AS has_deployments FROM run
@@ -52,13 +55,13 @@ _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_req
 #   ?2  the commit
 #   ?3  the repository's id
 #   ?4  the ref
-#   ?5  for a pull request, its source branch; otherwise the ref again
+#   ?5  for a pull request that is not from a fork, its source branch; otherwise the ref again
 #   ?6  for a pull request, its base branch; otherwise NULL
 #
 # - The repository is matched by id, because runs outlive their repository and its name may be reused.
 # - `_IS_CHECK` excludes backfill runs, among others, which are only about a past date.
 # - The condition on ?6 excludes pull request runs for a different base branch.
-# - The last term of GROUP BY keeps runs of pushes apart if they belong to pull requests with different base branches.
+# - The run of a push can have a pull request too. The last term of GROUP BY then keeps one run for each base branch.
 _OF_COMMIT: Final = f"""{CHECKED_RUN} WHERE id IN (
   SELECT MAX(id) FROM run INDEXED BY run_by_commit
   WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5) AND {_IS_CHECK}
@@ -70,7 +73,7 @@ _REMOVED: Final = """
 SELECT context FROM commit_status WHERE repository_id = ? AND commit_id = ? AND ref IN (?, ?)
 AND NOT EXISTS (SELECT 1 FROM run WHERE run.id = run_id)
 """
-# The newest check of each pipeline file on one ref.
+# The newest check of each pipeline file on one ref, built from two fragments. All three use these parameters:
 #
 #   ?1  the project
 #   ?2  the repository's name
@@ -79,17 +82,21 @@ AND NOT EXISTS (SELECT 1 FROM run WHERE run.id = run_id)
 #
 # The recursive table `file` lists the ref's pipeline files without reading every run, as DISTINCT would. It starts at
 # '', and each step looks up the next greater path in the index. After the last path comes NULL, which ends the
-# recursion. The unary `+` keeps SQLite from using an index on `repository_id`.
-_OF_REF: Final = f"""
+# recursion.
+_WITH_FILES_OF_REF: Final = """
 WITH RECURSIVE file (path) AS (
   SELECT ''
   UNION ALL
   SELECT (SELECT MIN(git_file) FROM run INDEXED BY run_by_file
           WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file > path)
-  FROM file WHERE path IS NOT NULL)
+  FROM file WHERE path IS NOT NULL)"""
+# The id of the newest check of the pipeline file `path`.
+_NEWEST_OF_FILE: Final = f"""SELECT MAX(id) FROM run INDEXED BY run_by_file
+          WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path AND {_IS_CHECK}"""
+# Loads that check for each row of `file`. The unary `+` keeps SQLite from using an index on `repository_id`.
+_OF_REF: Final = f"""{_WITH_FILES_OF_REF}
 {CHECKED_RUN} WHERE +repository_id = ?4 AND id IN (
-  SELECT (SELECT MAX(id) FROM run INDEXED BY run_by_file
-          WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path AND {_IS_CHECK})
+  SELECT ({_NEWEST_OF_FILE})
   FROM file WHERE path IS NOT NULL)
 """
 # With `MAX(id)`, SQLite takes the other columns from the same row: the newest run of each file. `is_untrusted` is NULL
@@ -201,8 +208,7 @@ async def _runs_for_latest_commit(
 def _without_deleted_files(runs: list[HeadRun], head: Row) -> list[HeadRun]:
     """Keep the runs of the pipeline files that the ref's latest commit has.
 
-    If these files are not recorded, keep every run that has a file. A run with the file name "" reports a commit that
-    could not be read.
+    If these files are not recorded, drop only the runs with the file name "", which report an unreadable commit.
     """
     if head["files"] is None:
         return [run for run in runs if run.file]
@@ -252,11 +258,11 @@ def _context_of(run: Row) -> str:
 
 async def state_of_check(snapshot: Snapshot, run: Row) -> State:
     """Return the state of a `CHECKED_RUN` row, without the deployments that its commit status ignores."""
-    tasks, failed_before = await checked_tasks(snapshot, run, run["id"])
-    found = check_without_gates(tasks, failed_before)
-    if found is None:  # the run's own state applies
+    tasks, failed_before = await checked_tasks(snapshot, run, run["id"])  # both are empty unless `has_deployments`
+    result_of_other_tasks = check_without_gates(tasks, failed_before)
+    if result_of_other_tasks is None:  # the run's own state applies
         return State(run["state"])
-    state, _reason = found
+    state, _reason = result_of_other_tasks
     return state
 
 

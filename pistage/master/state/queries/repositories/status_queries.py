@@ -1,4 +1,11 @@
-"""Queries for the commit statuses that have yet to be posted to Git providers."""
+"""Queries for the commit statuses that have yet to be posted to Git providers.
+
+A row of `commit_status` ties one ref's run to a commit and a `context`, the name of the status at the provider. It is
+"open" until `is_final` is set.
+
+A "gate" is a deployment that lacks its approval. The run's own status ignores gates, so that a tested commit can pass
+without being deployed. Each deployment can get a separate status instead.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +24,26 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import problem_queries, run_queries
 from pistage.value import Frozen, field, replace
 
-# All status rows of each commit of the repository ?1 that has at least one status that is not final.
+# The FROM and WHERE clauses of the two queries below. The subquery finds the commits of the repository ?1 that have an
+# open status. The clauses yield all status rows of those commits, even the final ones, each joined with its run.
 _OF_OPEN_COMMITS: Final = """
 FROM commit_status LEFT JOIN run ON run.id = run_id
 WHERE commit_status.repository_id = ?1 AND commit_id IN (
   SELECT commit_id FROM commit_status INDEXED BY commit_status_open WHERE repository_id = ?1 AND is_final = 0)
 """
-# Those status rows, each with its run. The run's columns are NULL if the run was deleted.
+# Selects those rows. The first line has the columns of `commit_status`, and whether the ref still points to the commit.
+# The rest describes the run, whose columns are NULL if it was deleted:
+#
+# - `idle_ms`: the time in which the run only waited for approvals.
+# - `debugged`: not NULL if a user had a debug shell in the run.
+# - `failed_before`: a JSON list of the tasks that failed in earlier runs of the commit.
+# - `has_deployments`: the run is trusted and has deployments.
+# - `warnings` and `has_private_files`: read from the run's plan.
+# - `repeats_blind_skip`: in release 0.3.0, the `paths` filter could skip a task that had never passed. A retry of such
+#   a run skips the task again, so its success is posted as a failure. Three conditions identify it: the run is a retry,
+#   its plan lacks the `fingerprints` of later releases, and a task was skipped because none of its files had changed
+#   (`UNCHANGED_IN_TEXT`).
 # - `is_asking`: the run waits for an approval.
-# - `repeats_blind_skip`: the run retries a run of release 0.3.0, in which the `paths` filter could skip a task that had
-#   never passed. It is recognized by having a task that was skipped as unchanged, although its plan has no
-#   `fingerprints`, which later releases record. Such a retry skips the task again, so its success is posted as a
-#   failure.
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
   number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted, failed_before,
@@ -40,6 +55,7 @@ SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_fi
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND approval.state = 'waiting') AS is_asking
 {_OF_OPEN_COMMITS} ORDER BY run_id
 """
+# Selects those runs of the same rows that are retries.
 _RETRIES: Final = f"SELECT run_id {_OF_OPEN_COMMITS} AND retry_of IS NOT NULL"
 
 
@@ -47,8 +63,10 @@ class OpenStatus(Frozen):
     """A commit status that is yet to be posted to the Git provider, with the state of the run behind it.
 
     Each instance covers one ref. If several refs point to the same commit, their instances are combined into one
-    status. A ref is left out of it if it is "abandoned": it has moved on, and its run was cancelled or failed before it
-    started.
+    status. Two kinds of ref do not affect that status:
+
+    - An "abandoned" ref has moved to another commit, and its run was cancelled, or failed before it started.
+    - A "covered" ref is from a fork, and trusted runs of the commit have all the steps of its run.
 
     `posted` has a line for each status that was last posted: the run's own, then those of its deployments. `problem` is
     the error of the last attempt to post, or "".
@@ -63,11 +81,12 @@ class OpenStatus(Frozen):
     run: RunStatusInputs | None  # None if the run was deleted
     finished_at: int | None
     source_ref: str = ""  # a pull request's branch, unless that is in a fork; otherwise the same as `ref`
-    is_final: bool = False  # the run's final result was posted, or posting was abandoned
+    is_final: bool = False  # the run's final result was posted, or the masters gave up posting it
     is_at_head: bool = True  # the ref still points to the commit
     is_of_fork: bool = False
-    is_covered: bool = False  # the run is from a fork, and runs of trusted refs have all of its steps
-    #: The deployments that get a status, by environment: those that are paused, or asked for approval, began or ended.
+    is_covered: bool = False
+    #: The deployments that get a status, by environment. A deployment gets one as soon as it is paused, requests an
+    #: approval, starts or ends.
     deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)
     #: All deployments by environment. Those that are not in `deployments` get a status only if one was posted earlier.
     all_deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)

@@ -1,8 +1,12 @@
 """Builds the commands of steps, hooks and debug shells, with their variables and secrets.
 
-`AttemptDefaults.under(own, files)` returns the variables `own`, plus the defaults that they do not override, such as
-proxy settings. `checkout.users_in` says who runs steps besides the workspace's owner: `NOBODY`, only `ROOT`, or
-`OTHERS`, who need wider file permissions.
+A hook is an extra command that runs as part of a step, and writes to the step's log.
+
+`AttemptDefaults.under(own, files)` returns the variables `own`, plus the agent's defaults, such as proxy settings. It
+omits a default whose name is in `own` or in `files`, which holds the secret files by the name of their variable.
+
+`checkout.users_in` says who runs steps besides the workspace's owner: no one (`NOBODY`), only `ROOT`, or `OTHERS`, who
+need wider file permissions.
 """
 
 from __future__ import annotations
@@ -34,7 +38,13 @@ _NO_STEP = ""
 
 
 class StepCommands:
-    """Describes to the runtime what to start for a step."""
+    """Describes to the runtime what to start for a step.
+
+    - `entry` is the attempt's record on the agent's disk. `entry.assign` is the assignment, with the task's plan.
+    - `progress` knows which steps have failed, and which were `resumed` after a restart of the agent.
+    - `holds` knows which steps have been paused for debugging.
+    - `variables` has the variables that earlier steps exported through $PISTAGE_ENV.
+    """
 
     def __init__(
         self,
@@ -60,7 +70,8 @@ class StepCommands:
         """Resolve the options of a `build` step, and fetch its registry logins."""
         env = self.values_of(step)
         defaults = self._defaults.under(own={}, files={})
-        # Whether the workspace has world-writable files, whose permissions must not end up in the image.
+        # Whether the workspace has world-writable files, whose permissions must not end up in the image. The
+        # agent makes ("opens") files like that for steps that run as other users.
         is_open = checkout.users_in(self._entry) is StepUsers.OTHERS or has_opened_artifacts(self._entry)
         return await prepare_build(
             self._assign, step, env, defaults, fetch_login=self._secrets.login, masks=masks, is_open=is_open
@@ -93,14 +104,15 @@ class StepCommands:
         # A step with the key `shell` or `compat` is "wrapped": its script is first written to a temporary file. If the
         # step has secrets, that file is kept in memory. This requires `reuses_script_file`, which leaves the runtime's
         # own script file open for the wrapper.
-        is_in_memory = has_secrets and script is None and is_wrapped(step)
+        is_own_command = script is None
+        is_in_memory = has_secrets and is_own_command and is_wrapped(step)
         command = StepCommand(
             key=key,
             script=script if script is not None else script_of(step, is_in_memory=is_in_memory),
             reuses_script_file=is_in_memory,
-            program=None if script is not None else step.program,
-            entrypoint=None if script is not None else step.entrypoint,
-            command=None if script is not None else step.command,
+            program=step.program if is_own_command else None,
+            entrypoint=step.entrypoint if is_own_command else None,
+            command=step.command if is_own_command else None,
             env=self._defaults.under(env, files),
             has_secrets=has_secrets,
             secret_files=files,
@@ -110,7 +122,8 @@ class StepCommands:
             variables_of=variables_of,
             summary_of=step.id,
         )
-        # Only the first step in a container that runs with `tools` has a note. Its first try logs the tools' versions.
+        # The versions of the task's `tools` are logged once per container, by the first try of the first step that
+        # uses them. `tools_note`, a sentence on how the tools were provided, is empty for all other steps.
         is_first_try = key == step.id
         logs_versions = is_first_try and bool(tools_note(self._entry, step))
         command = with_tools(step, command, logs_versions=logs_versions, paths=tools_paths(self._entry, step))
@@ -125,6 +138,7 @@ class StepCommands:
         return not was_paused
 
     def _environment_of(self, step: Step) -> dict[str, str]:
+        """Return a step's environment variables, including secret ones, but without the agent's defaults."""
         env = env_vars.step_environment(
             self._assign,
             step,
@@ -134,7 +148,8 @@ class StepCommands:
             handed=self._variables.for_step(step),
             has_several_users=checkout.users_in(self._entry) is not StepUsers.NOBODY,
         )
-        env = {**env, **share_variables(self._entry, step), **cache_variables(self._entry, step)}
+        split_variables = share_variables(self._entry, step)  # locate this job's share of the tests, with `split`
+        env = {**env, **split_variables, **cache_variables(self._entry, step)}
         env |= self._secrets.variables(step)
         # A variable may hold a list or mapping that contains secrets, as a plugin's settings do. Insert their values.
         return dict(with_inner_secrets(env, is_plugin=step.is_plugin))

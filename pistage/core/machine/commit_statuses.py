@@ -6,7 +6,8 @@ recorded here in the transaction that creates it.
 A status is identified by its repository, commit and `context`, which is its name at the provider. It has one row in
 `commit_status` for each ref and event, and a new run "claims" that row. For example, a push to a branch and the
 branch's pull request have one row each. `posted` describes what was last posted, and `is_final = 0` marks a row whose
-status still has to be posted.
+status still has to be posted. `problem` is the error if posting failed. `base` is a pull request's base branch, and
+`source_ref` is the ref under which GitLab gets the status. `rank` says how trusted the run is; see `_claim_alone`.
 
 Two columns of `run` affect whether it counts as passed. A run in which somebody had a debug shell (`debugged`) never
 does. A cancelled run does if everything passed except deployments that never ran (`is_undeployed`). Some flags, such
@@ -48,7 +49,8 @@ IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, hea
 #: ends with the status's name, as in `pending DESCRIPTION Deploy to prod: Pistage/ci`.
 #: - `substr` drops the first line, which is the text before the first newline (`char(10)`).
 #: - The lines of deployments are kept, so that a pending deployment status can still be ended.
-#: - `replace` puts a question mark into each of these lines. A line then equals no real status, and so looks outdated.
+#: - `replace` puts a question mark before the status's name, which starts with "Pistage". The line then equals no real
+#:   status, and so looks outdated.
 UNPOSTED: Final = f"""IIF({COMMAND_VERSION} < {versions.HELD_DEPLOYMENTS_SINCE}, '',
   replace(substr(posted, instr(posted || char(10), char(10))), ': Pistage', ': ?Pistage'))"""
 #: SQL expression: whether `paths` has skipped `task`. A reason is stored as a marker character followed by JSON, or by
@@ -59,9 +61,16 @@ IS_UNCHANGED: Final = f"""IIF(json_valid(substr(task.reason, 2)),
 #: ("legs"). `CheckedTask` describes the columns, and these need more detail:
 #: - `may_fail` is also true for a task that calls another pipeline, if a task of that pipeline (a "member") has failed.
 #:   The failure then counts only once, for the member.
-#: - `has_passed_before` needs `is_skip_planned = 1`, which means skipped by the plan, and not at run time.
+#: - `has_passed_before` is true if `paths` skipped the task because it passed in an earlier run. `is_skip_planned = 1`
+#:   means that the plan skipped it, as opposed to a skip at run time.
 #: - `has_run` is true if the task had an attempt, or if it is a matrix and one of its jobs had one.
+#: - `is_gated` is true for a deployment that needs approval.
+#: - `is_superseded` is true for a deployment whose place a newer one has taken.
 #: - `has_bad_leg` is true for a matrix with a job that was cancelled, or that failed and was not allowed to.
+#: - `pauses` lists what holds a waiting deployment back, such as "freeze" if a user has frozen its environment.
+#: - `is_replaced` is `is_superseded`, but only once all masters know the rule that the status may ignore such a
+#:   deployment even if it needed no approval.
+#: AND binds more tightly than OR, so each line that starts with OR begins a complete alternative.
 CHECKED_TASKS: Final = f"""
 SELECT task.name, task.state, task.reason, task.needs,
   task.may_fail
@@ -136,10 +145,10 @@ _RECORD: Final = "UPDATE commit_status SET posted = COALESCE(?, posted), problem
 #: SQL expression: whether the run of a `commit_status` row still exists.
 _HAS_RUN: Final = "EXISTS (SELECT 1 FROM run WHERE run.id = run_id)"
 #: Matches the rows that a ref has left behind at its previous commit.
-_LEFT: Final = "repository_id = ? AND commit_id = ? AND ref = ?"
+_LEFT_BEHIND: Final = "repository_id = ? AND commit_id = ? AND ref = ?"
 #: Marks these rows for posting again, if the row's run did not succeed and another run contributes to the same status.
 _POST_AGAIN: Final = f"""
-UPDATE commit_status SET is_final = 0, posted = {UNPOSTED} WHERE {_LEFT}
+UPDATE commit_status SET is_final = 0, posted = {UNPOSTED} WHERE {_LEFT_BEHIND}
 AND EXISTS (SELECT 1 FROM run WHERE run.id = run_id AND state != 'succeeded')
 AND EXISTS (SELECT 1 FROM commit_status AS other WHERE other.run_id != commit_status.run_id AND
   (other.repository_id, other.commit_id, other.context)
@@ -151,6 +160,7 @@ _FORGET_RUN: Final = f"""
 DELETE FROM commit_status WHERE run_id = :run_id AND (:forgets_failures OR NOT {IS_AT_HEAD}
   OR (SELECT (state = 'succeeded' OR is_undeployed) AND debugged IS NULL FROM run WHERE id = :run_id))
 """
+#: Selects a run's `failed_before`. There is no row unless the run is trusted and has deployments.
 _WITH_DEPLOYMENTS: Final = f"SELECT failed_before FROM run WHERE id = ? AND {HAS_DEPLOYMENTS}"
 #: Selects the other runs with the same commit, pipeline file, ref and event as the new run ?1. It selects none if the
 #: project has no deployments.
@@ -171,6 +181,7 @@ _FOLLOWS_REMOVED: Final = f"""
 UPDATE run SET failed_before = '["{approval_gates.ANY_TASK}"]' WHERE id = :run_id AND EXISTS (
   SELECT 1 FROM commit_status WHERE {_OF_STATUS} AND ref = :ref AND event = :event AND NOT {_HAS_RUN})
 """
+#: Marks a repository's statuses for posting again, if posting failed and their refs still point to their commits.
 _TRY_AGAIN: Final = f"UPDATE commit_status SET is_final = 0 WHERE repository_id = ? AND problem != '' AND {IS_AT_HEAD}"
 
 
@@ -185,15 +196,17 @@ def claim(
 ) -> None:
     """Make a new run count towards the commit status that is posted to the Git provider.
 
-    The new run replaces any older run with the same commit, ref and pipeline file. For a retry, set `is_retry` and
-    pass its command as `retry`.
+    The new run replaces any older run with the same commit, ref and pipeline file. It inherits the tasks that have
+    failed for that commit, and the comments on the commit's pull requests become outdated.
+
+    For a retry, pass both `is_retry` and `retry`. The flag keeps the run from claiming the status of a pull request
+    whose base has changed. The command shows whether the run is a rollback.
     """
     if git is None:
         return
     tx.subjects.append(Subject("repository", project, git.repository))
     if git.event is GitEvent.PULL_REQUEST_CLOSED:  # the run checks neither the default branch nor the pull request
         return
-    # A scheduled run claims no status, except with older masters: GitHub allows only 1,000 per commit and name.
     is_scheduled = git.event is GitEvent.SCHEDULE
     if _is_by_ref(tx) and not is_scheduled:
         _inherit_failures(tx, run_id)
@@ -219,7 +232,7 @@ def claim(
     }
     if not _is_by_ref(tx):
         _claim_alone(tx, row)
-    elif not is_scheduled:
+    elif not is_scheduled:  # a schedule could use up the 1,000 statuses that GitHub allows per commit and name
         tx.db.execute(_FOLLOWS_REMOVED, row)
         tx.db.execute(_CLAIM, row)
 
@@ -249,7 +262,10 @@ def is_edited_since(own: PullRequest, claimed_for: str | None) -> bool:
     `claimed_for` is the JSON that `CLAIMED_FOR` selected, or None if it found nothing.
     """
     newest: PullRequest = codec.from_json(PullRequest, claimed_for) if claimed_for else own
-    return newest.number == own.number and own.with_edits_of(newest) != own
+    if newest.number != own.number:
+        return False
+    edited = own.with_edits_of(newest)  # takes over the title, the draft state and the labels
+    return edited != own
 
 
 def note_rollback(tx: Transaction, run_id: str) -> None:
@@ -272,6 +288,8 @@ def note_cancelled(tx: Transaction, run_id: str) -> None:
     if found is None:
         return
     tasks, failed_before = found
+    # A "gate" is a deployment for which approval was requested. The check gives the state and the reason of the run
+    # without the gates that never ran. A plain success has an empty reason.
     if approval_gates.check_without_gates(tasks, failed_before) == (State.SUCCEEDED, ""):
         tx.db.execute("UPDATE run SET is_undeployed = 1 WHERE id = ?", (run_id,))
 
@@ -294,8 +312,9 @@ def record_ref_moved(tx: Transaction, repository_id: str, ref: str, commit: str)
     if that run did not succeed and another run contributes, and leaves the exact decision to the code that posts it.
     """
     if _is_by_ref(tx):
-        tx.db.execute(f"DELETE FROM commit_status WHERE {_LEFT} AND NOT {_HAS_RUN}", (repository_id, commit, ref))
-        tx.db.execute(_POST_AGAIN, (repository_id, commit, ref))
+        left_behind = (repository_id, commit, ref)
+        tx.db.execute(f"DELETE FROM commit_status WHERE {_LEFT_BEHIND} AND NOT {_HAS_RUN}", left_behind)
+        tx.db.execute(_POST_AGAIN, left_behind)
 
 
 def forget_run(tx: Transaction, run_id: str) -> None:

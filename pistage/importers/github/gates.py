@@ -1,4 +1,11 @@
-"""Converts the GitHub actions that only decide which jobs run or pass, such as `dorny/paths-filter`."""
+"""Converts the GitHub actions that only decide which jobs run or pass, such as `dorny/paths-filter`.
+
+A `Draft` is a piece of the resulting pipeline, as plain data. `conversion.change` tells the user about a difference in
+behavior. `as_mapping(node, *keys)` rejects a mapping that has any other keys than those given.
+
+A path filter becomes a task with the key `changed`. That task is skipped if none of its `files` has changed. The
+condition `unless` turns this check off, so that the task always runs.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +18,8 @@ from pistage.importers.conversion import Conversion, Draft, NotConvertedError, a
 from pistage.importers.github.inlining import InlinedStep, node_of, output_of
 
 _ON_OTHER_BRANCH: Final = ".git.event == 'push' and .git.branch != .git.default_branch"
-_PATH_INPUTS: Final = frozenset({"paths", "paths_filter"})  # with these inputs, skipping is more than an optimization
+#: With these inputs, `skip-duplicate-actions` does more than save time. It cannot be dropped, and is not handled here.
+_PATH_INPUTS: Final = frozenset({"paths", "paths_filter"})
 #: The values of `base` that mean the default branch, including the empty one.
 _DEFAULT_BRANCH: Final = r"|main|master|\$\{\{ *github\.event\.repository\.default_branch *\}\}"
 _BRACES_MAX: Final = 3  # pairs of braces in one pattern, each of which multiplies the number of patterns
@@ -24,7 +32,9 @@ def gate_steps(
     """Convert `step` if it uses an action that only decides which jobs run or pass. Otherwise return None.
 
     The result is a pair: the steps that replace `step`, and the text of each of its outputs. `needs` lists the jobs
-    that the step's job depends on, and `name` identifies the step. `_path_filter_outputs` explains `filters`.
+    that the step's job depends on, and `name` identifies the step.
+
+    Each path filter is added to `filters`, as the value for a task's `changed` key. The caller must create these tasks.
     """
     action = as_text(step.get("uses")).partition("@")[0].lower()
     if action == "re-actors/alls-green":
@@ -53,12 +63,12 @@ def _path_filter_outputs(
     if not is_since_previous_push and not re.fullmatch(_DEFAULT_BRANCH, base):
         raise NotConvertedError("'changed' has no other 'base' than the previous push and a pull request's base")
     if ":" not in source:  # `filters` names a file instead of holding YAML
-        source = conversion.read(source.strip()) or "missing"  # not a mapping, so `read_foreign` rejects it
-    lists = text_values(read_foreign(source))
+        # Without the file, use a word that is not a YAML mapping, so that `read_foreign` raises its usual error.
+        source = conversion.read(source.strip()) or "missing"
+    patterns_by_output = text_values(read_foreign(source))
     outputs = {}
-    for key, patterns in lists.items():
-        unique_key = f"{key}-{name}" if key.lower() in filters else key
-        filter_name = re.sub(r"[^a-z0-9]+", "-", unique_key, flags=re.IGNORECASE).lower()
+    for key, patterns in patterns_by_output.items():
+        filter_name = _filter_name(key, filters, step_name=name)
         files = list(dict.fromkeys(_files_in(patterns)))
         changed: Draft = {"files": files}
         if not is_since_previous_push:
@@ -72,6 +82,12 @@ def _path_filter_outputs(
     return outputs
 
 
+def _filter_name(key: str, filters: dict[str, Draft], *, step_name: str) -> str:
+    """Return a name such as `web-app` for the filter `Web_App`. Append the step's name if `filters` has the key."""
+    unique_key = f"{key}-{step_name}" if key.lower() in filters else key
+    return re.sub(r"[^a-z0-9]+", "-", unique_key, flags=re.IGNORECASE).lower()
+
+
 def _files_in(patterns: Any) -> list[str]:
     """Flatten a filter's patterns, and expand braces: `src/*.{c,h}` gives `src/*.c` and `src/*.h`.
 
@@ -79,7 +95,7 @@ def _files_in(patterns: Any) -> list[str]:
     """
     if isinstance(patterns, list):
         return [one for item in patterns for one in _files_in(item)]
-    # In this action, `!docs/**` adds all other files, and excludes nothing that another pattern matches.
+    # A negation is rejected, because it is not an exclusion here: in this action, `!docs/**` adds all other files.
     if not isinstance(patterns, str) or re.search(r"^!|[(|]|\$\{\{", patterns) or patterns.count("{") > _BRACES_MAX:
         raise _unconverted_filter(patterns)
     if found := re.search(r"\{([^{}]*,[^{}]*)\}", patterns):
@@ -99,8 +115,8 @@ def _unconverted_filter(patterns: object) -> NotConvertedError:
 def _all_green(step: MapNode, needs: Sequence[str]) -> MapNode:
     """Convert `re-actors/alls-green` to a script that fails unless each needed job has an allowed result."""
     inputs = as_mapping(step.get("with"), "jobs", "allowed-failures", "allowed-skips")
-    lists = {key: as_text(inputs.get(key)) for key in ("jobs", "allowed-failures", "allowed-skips")}
-    names = {key: _job_names_in(text, needs) for key, text in lists.items()}
+    texts = {key: as_text(inputs.get(key)) for key in ("jobs", "allowed-failures", "allowed-skips")}
+    names = {key: _job_names_in(text, needs) for key, text in texts.items()}  # the job names in each input
     has_other_expression = any("$" in words for words in names.values())
     if names["jobs"] != needs or has_other_expression:
         raise NotConvertedError("it is converted only with jobs: ${{ toJSON(needs) }} and literal lists of jobs")
@@ -117,7 +133,7 @@ def _all_green(step: MapNode, needs: Sequence[str]) -> MapNode:
 def _job_names_in(text: str, needs: Sequence[str]) -> Sequence[str]:
     """Split a list of jobs, such as "lint, test", into names. `${{ toJSON(needs) }}` means all jobs in `needs`.
 
-    If `text` has any other expression, its "$" is an item of the result.
+    Any other expression cannot be converted. The result then contains the item "$", for which the caller must check.
     """
     if re.fullmatch(r"(?i)\$\{\{ *tojson\(needs\) *\}\}\s*", text):
         return needs

@@ -1,7 +1,11 @@
 """Decides, on the leader, whether each waiting deployment may proceed, and proposes that verdict.
 
-A `DeploymentCase` has the data for one decision: `own` is the waiting deployment, and `begun` lists the environment's
-earlier deployments, latest first. A deployment's release is what it deploys, and `contents` is the release's digest.
+A `DeploymentCase` has the data for one decision. `own` is the waiting deployment, and `stored` its repository. `begun`
+lists the deployments that have already started in the environment, latest first. They may belong to newer runs than
+`own`. `fence` is the version of the environment's state, and a verdict is ignored if that has changed since.
+
+A deployment's release is what it deploys, and `contents` is the release's digest. A "retirement" is a deployment that
+removes its environment. An `Ancestry` reads a repository's Git history, to tell which of two commits is newer.
 
 A `DeploymentVerdict` lets the deployment proceed unless it has one of these reasons:
 
@@ -80,10 +84,10 @@ class Deployer:
 
     async def _follow(self, environment: EnvironmentKey) -> bool:
         """Decide once for an environment, and return whether `DueWorkers` should check it again."""
-        has_proposed, has_problem = await self._decide(environment)
-        if has_problem and not has_proposed:
+        has_proposed, has_postponed = await self._decide(environment)
+        if has_postponed and not has_proposed:
             await asyncio.sleep(_RETRY_S)
-        return has_proposed or has_problem
+        return has_proposed or has_postponed
 
     async def _decide(self, environment: EnvironmentKey) -> tuple[bool, bool]:
         """Decide whether each deployment that is waiting for one environment may proceed.
@@ -94,9 +98,10 @@ class Deployer:
             cases = await deployment_queries.due_cases(snapshot, *environment)
         repositories = {one.repository_id: one.stored for one in cases if one.stored is not None}
         ancestries = {key: self._ancestry_of(one) for key, one in repositories.items()}
-        verdicts = [await self._safe_verdict_of(one, ancestries.get(one.repository_id)) for one in cases]
+        verdicts = [await self._check_or_refuse(one, ancestries.get(one.repository_id)) for one in cases]
         to_propose = []
         for verdict, case in zip(verdicts, cases, strict=True):
+            # `case.has_problem` means that the previous verdict was a postponement, which need not be recorded again.
             is_still_postponed = verdict.problem and case.has_problem
             if not is_still_postponed:
                 to_propose.append(verdict)
@@ -104,10 +109,10 @@ class Deployer:
             await self._replica.propose(DecideDeployments(verdicts=tuple(to_propose)))
         return bool(to_propose), any(one.problem for one in verdicts)
 
-    async def _safe_verdict_of(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
+    async def _check_or_refuse(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
         """Refuse a deployment whose state cannot be read, since an exception would crash each leader in turn."""
         try:
-            return await self._verdict_of(case, ancestry)
+            return await self._check(case, ancestry)
         except PistageError:
             raise
         except Exception as bug:
@@ -115,8 +120,12 @@ class Deployer:
             refusal = f"the deployment could not be checked: {type(bug).__name__}"
             return DeploymentVerdict(run_id=case.run_id, position=case.position, fence=case.fence, refusal=refusal)
 
-    async def _verdict_of(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
-        """Decide on a deployment from its rule and the history, then check its secrets and identify its release.
+    async def _check(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
+        """Decide on a deployment in three stages. One that is refused, superseded or postponed skips the later stages.
+
+        1. `verdict_of` applies the environment's access rule, and compares the deployment with those in `begun`.
+        2. The task must be allowed to get ("be granted") its secrets.
+        3. The release is identified, and compared with the releases that were rolled back.
 
         The version checks leave out the fields of the verdict that an older master does not know.
         """
@@ -142,7 +151,10 @@ class Deployer:
     async def _rechecked_against_rollbacks(
         self, verdict: DeploymentVerdict, case: DeploymentCase, ancestry: Ancestry | None
     ) -> DeploymentVerdict:
-        """Decide again if the release has only just been identified, and a later rollback may have replaced it.
+        """Decide again if the release has only just been identified, and a newer run is a rollback.
+
+        `verdict_of` checks whether the deployment has the very release that such a rollback replaced. It could not do
+        that while the release was unknown.
 
         This recurses only once. The second time, the case has its `contents`, so `_with_release` adds none to the
         verdict.
@@ -151,7 +163,7 @@ class Deployer:
         has_later_rollback = any(one.is_rollback and one.age > case.own.age for one in case.begun)
         if verdict.contents and has_later_rollback:
             identified = replace(case, own=replace(case.own, contents=verdict.contents))
-            return replace(await self._verdict_of(identified, ancestry), contents=verdict.contents)
+            return replace(await self._check(identified, ancestry), contents=verdict.contents)
         return verdict
 
     async def _with_release(self, verdict: DeploymentVerdict, case: DeploymentCase) -> DeploymentVerdict:

@@ -4,15 +4,19 @@ Every occurrence of a schedule ("fire" in identifiers) is decided exactly once: 
 missed, skipped or failed. An occurrence is identified by its `nominal` time: its scheduled time without jitter.
 
 A `Fire` is such a decision. It covers one occurrence, or the range from `nominal` to `until`. Its `after` is the last
-occurrence that was decided before it, which lets the state machine check that none is left out.
+occurrence that was decided before it, which lets the state machine check that none is left out. Its `fence` must match
+the schedule's latest change, so that a decision about an outdated schedule has no effect.
 
-A run's logical date is the date that the run is for. A schedule's `Timeline` knows which dates already have a run.
+A run's logical date is the date that the run is for, and its `Period` is that date with the time interval that the run
+covers. A schedule's `Timeline` knows which periods already have a run. `regular_period` returns the period of an
+ordinary occurrence, as opposed to a backfill, or None if other runs already cover it.
 
 `CronTrigger._fire_due` takes the due schedules through these stages:
 
 1. A schedule's `Timer` returns its `DueOccurrences`: the nominal times to run (`fires`), and those that were `missed`.
-2. `_planned` builds one plan for each schedule.
+2. `_plan_each` builds one plan for each schedule.
 3. `_decide` turns the occurrences into `Fire` decisions, gives each its logical date, and proposes them in batches.
+4. Once a batch is applied, `_on_applied` reports its schedules as changed. They are reloaded with their next due time.
 
 In this module, `about` is a schedule as stored. `sized` is the plan for its run, or the error that prevented planning.
 `sized.plan` is a `FirePlan`, which the Raft command carries, and `sized.run_plan` is the `Plan` in it. `Fire.plan` is
@@ -57,7 +61,7 @@ from pistage.wire import clock
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 1.0  # wake up regularly, because the clock may be adjusted
-_ROOM_CHECK_EVERY_MS: Final = 5_000  # for occurrences that wait for capacity in their schedule's queue
+_ROOM_CHECK_EVERY_MS: Final = 5_000  # for occurrences that wait for room in their concurrency group
 _PLANS_BYTES_MAX: Final = 64 * limits.MIB  # size of the plan cache
 _COMMAND_BYTES_MAX: Final = 2 * limits.MIB
 _COMMAND_TASKS_MAX: Final = 5_000
@@ -65,7 +69,7 @@ _COVERED: Final = "this date has already run under an earlier cron expression or
 
 
 class _Entry(Mutable, kw_only=False):
-    """An enabled schedule and when to process it next. `due_at` is None while it is not in the queue."""
+    """An enabled schedule and when to process it next. `due_at` is None while it is not in the heap of due times."""
 
     about: EnabledSchedule
     timer: Timer
@@ -112,13 +116,13 @@ class _Batch(Mutable, kw_only=False):
         self.fires.append(replace(fire, plan=self._include_plan(made)))
         self.tasks += len(made.run_plan.tasks)
 
-    def _include_plan(self, made: _SizedPlan) -> int:
+    def _include_plan(self, sized: _SizedPlan) -> int:
         """Add a plan unless the batch already has it, and return its index in `plans`."""
         for index, plan in enumerate(self.plans):
-            if plan is made.plan:
+            if plan is sized.plan:
                 return index
-        self.plans.append(made.plan)
-        self.size += made.size
+        self.plans.append(sized.plan)
+        self.size += sized.size
         return len(self.plans) - 1
 
     def has_room(self, made: _SizedPlan | None) -> bool:
@@ -273,10 +277,10 @@ class CronTrigger:
             )
             timelines = {entry.about.id: await self._load_timeline(entry.about, now) for entry in entries}
             to_plan = [(entry, occurrences) for entry, occurrences in due if _needs_plan(occurrences)]
-            plans_by_schedule = await self._planned(to_plan, timelines, now)
+            plans_by_schedule = await self._plan_each(to_plan, timelines, now)
             await self._decide(due, plans_by_schedule, timelines, now)
         except BaseException:
-            self._changed.update(entry.about.id for entry in entries)  # they were popped from the queue, so reload them
+            self._changed.update(entry.about.id for entry in entries)  # they were popped from the heap, so reload them
             raise
         return True
 
@@ -309,7 +313,7 @@ class CronTrigger:
         return replace(entry.timer, schedule=replace(entry.timer.schedule, catch_up=CatchUp.LAST))
 
     def _due_by(self, now: int) -> list[_Entry]:
-        """Take one batch of due schedules off the queue, and discard outdated items on the way."""
+        """Take one batch of due schedules off the heap, and discard outdated items on the way."""
         entries: list[_Entry] = []
         while self._queue and len(entries) < limits.FIRES_AT_ONCE:
             due_at, schedule_id = self._queue[0]
@@ -322,7 +326,7 @@ class CronTrigger:
                 entries.append(entry)
         return entries
 
-    async def _planned(
+    async def _plan_each(
         self, due: Sequence[tuple[_Entry, DueOccurrences]], timelines: dict[str, Timeline], now: int
     ) -> dict[str, _SizedPlan | PistageError]:
         """Plan the next run of each schedule whose time has come, and return the plans by schedule id.
@@ -413,17 +417,17 @@ class CronTrigger:
         backlog = Backlog(self._replica)
         decisions = []  # for each schedule, an iterator of its decisions with their plans
         for entry, occurrences in due:
-            admitted = await self._admitted(backlog, entry, occurrences, plans_by_schedule.get(entry.about.id), now)
-            decisions.append(self._fires(entry, occurrences, admitted))
+            admitted = await self._admit(backlog, entry, occurrences, plans_by_schedule.get(entry.about.id), now)
+            decisions.append(self._decisions_of(entry, occurrences, admitted))
         batch = _Batch()
         schedules = {entry.about.id: entry.about for entry, _ in due}
         for undated, undated_plan in heapq.merge(*decisions, key=_nominal_of):
             schedule_id = undated.schedule_id
             if not backlog.has_room(schedule_id):
                 continue
-            fire, plan = await self._dated(schedules[schedule_id], timelines[schedule_id], undated, undated_plan)
+            fire, plan = await self._with_date(schedules[schedule_id], timelines[schedule_id], undated, undated_plan)
             is_missed_or_failed_range = fire.until is not None
-            if not is_missed_or_failed_range and not fire.is_covered:  # these two kinds take no room in the queue
+            if not is_missed_or_failed_range and not fire.is_covered:  # these two kinds take no room in the group
                 backlog.take(fire.schedule_id)
             if not batch.has_room(plan):
                 await self._propose(batch)
@@ -436,27 +440,29 @@ class CronTrigger:
                 self._recheck_later(entry, now)
 
     def _recheck_later(self, entry: _Entry, now: int) -> None:
-        """Process a schedule again soon, because its queue of runs is full.
+        """Process a schedule again soon, because its concurrency group has no room for more runs.
 
-        The time is the next multiple of the interval. All schedules with a full queue are thus processed together,
+        The time is the next multiple of the interval. All schedules that wait for room are thus processed together,
         which preserves the order of their occurrences.
         """
         entry.due_at = (now // _ROOM_CHECK_EVERY_MS + 1) * _ROOM_CHECK_EVERY_MS
         heapq.heappush(self._queue, (entry.due_at, entry.about.id))
 
-    async def _dated(
+    async def _with_date(
         self, about: EnabledSchedule, timeline: Timeline, fire: Fire, sized: _SizedPlan | None
     ) -> tuple[Fire, _SizedPlan | None]:
         """Set the logical date of a scheduled run that is about to start.
 
         `fire` describes the run and `sized` is its plan. Both are returned, updated. A plan that was built for another
-        date is rebuilt, and retains its concurrency group. The plan is None if no run is to be created.
+        date is rebuilt, and retains the concurrency group that `_admit` may have added. The plan is None if no run is
+        to be created.
         """
         if sized is None:
             return fire, None
         period = timeline.regular_period(fire.nominal)
         if period is None:  # other runs already cover the date
-            if fire.until is not None:  # this run only reports a failure, so it is still created
+            # The run for a range of occurrences only reports that they failed or were missed, so it is still created.
+            if fire.until is not None:
                 return fire, sized
             # Older masters lack the field `is_covered`, so it stays false until all masters are upgraded.
             may_mark_as_covered = self._replica.command_version >= versions.INTERVALS_SINCE
@@ -477,7 +483,7 @@ class CronTrigger:
             sized = sized.with_plan(without_date(sized.run_plan))
         return fire, sized
 
-    async def _admitted(
+    async def _admit(
         self, backlog: Backlog, entry: _Entry, due: DueOccurrences, sized: _SizedPlan | PistageError | None, now: int
     ) -> _SizedPlan | PistageError | None:
         """Register a schedule's due runs with `backlog`, and return the plan that they must use.
@@ -489,11 +495,12 @@ class CronTrigger:
             return sized
         # An occurrence is overdue if it was due before this master became the leader, or more than `LATE_MS` ago.
         overdue_before = max(self._leader_since, now - LATE_MS)
-        is_late = len(due.fires) > 1 or due.fires[0] + entry.timer.delay_ms < overdue_before
+        first_due_at = due.fires[0] + entry.timer.delay_ms  # the nominal time plus the jitter
+        is_late = len(due.fires) > 1 or first_due_at < overdue_before
         plan = await backlog.admit(entry.about, sized.run_plan, is_late=is_late)
         return sized if plan is sized.run_plan else sized.with_plan(plan)
 
-    def _fires(
+    def _decisions_of(
         self, entry: _Entry, due: DueOccurrences, sized: _SizedPlan | PistageError | None
     ) -> Iterator[tuple[Fire, _SizedPlan | None]]:
         """Yield a schedule's decisions with their plans, oldest first.
@@ -505,7 +512,7 @@ class CronTrigger:
         # Each decision is a copy of `template` with a real `nominal`. After each decision, `template.after` advances.
         template = Fire(schedule_id=about.id, fence=about.fence, after=about.decided_until, nominal=0)
         if (missed := due.missed) is not None:
-            yield self._missed(entry, template, missed, sized)
+            yield self._decision_on_missed(entry, template, missed, sized)
             template = replace(template, after=missed.last)
         if isinstance(sized, _SizedPlan) and not sized.run_plan.refusal:
             for nominal in due.fires:
@@ -521,14 +528,14 @@ class CronTrigger:
             else:
                 yield replace(failed, reason=str(sized)[: limits.REASON_CHARS_MAX]), None
 
-    def _missed(
+    def _decision_on_missed(
         self, entry: _Entry, template: Fire, missed: MissedOccurrences, sized: _SizedPlan | PistageError | None
     ) -> tuple[Fire, _SizedPlan | None]:
         """Build the history record for a range of times at which a schedule should have run, but did not.
 
         Returns the record and an optional plan. There is a plan only if the schedule is set to run all missed times
-        (`catch_up: all`) with the default limits. That plan creates a run that fails at once, to alert users to the
-        missed runs.
+        (`catch_up: all`) with the default limits, which are the highest allowed. That plan creates a run that fails at
+        once, to alert users to the missed runs.
         """
         fire = replace(template, nominal=missed.first, until=missed.last, count=missed.count)
         if isinstance(sized, _SizedPlan) and self._replica.command_version >= versions.CHATS_SINCE:
@@ -568,13 +575,13 @@ class CronTrigger:
             await self._propose(batch.part(batch.fires[middle:]))
             return
         (fire,) = batch.fires
-        # `fire.plan` is an index into `batch.plans`. If the rejected decision would run nothing, there is no fallback.
-        if fire.plan is None or batch.plans[fire.plan].plan.refusal:
+        run_plan = None if fire.plan is None else batch.plans[fire.plan].plan
+        if run_plan is None or run_plan.refusal:  # the rejected decision would run nothing, so there is no fallback
             raise refusal
         log.error("schedule=%s nominal=%d: %s", fire.schedule_id, fire.nominal, refusal)
-        instead = refused_run.plan_instead_of(batch.plans[fire.plan].plan, refusal, self._replica)
+        instead = refused_run.plan_instead_of(run_plan, refusal, self._replica)
         failed = replace(fire, plan=None, outcome="failed", reason=str(refusal)[: limits.REASON_CHARS_MAX])
-        if instead is None:
+        if instead is None:  # some master is too old for a run that fails at once
             await self._propose(_Batch(fires=[failed]))
         else:  # create a run that fails at once, from the only plan of the new batch
             await self._propose(_Batch(plans=[FirePlan(plan=instead)], fires=[replace(failed, plan=0)]))

@@ -1,6 +1,10 @@
 """Skips the parts of a plan that a local run should not execute.
 
-These are the steps that need unavailable secrets, and the tasks that the option `--only` does not select.
+These are the steps that need unavailable secrets, and the tasks that the option `--only` does not select. A
+local run is one that a user starts on their own machine.
+
+A "leg" is a matrix job, and its label is the part of its name after the colon, as in `test:3.12`. If the jobs of a
+matrix need different plans, the task has these plans as its `variants`. `late` holds a task's runtime expressions.
 """
 
 from __future__ import annotations
@@ -37,23 +41,27 @@ def skip_steps_without_secrets(
     """
     warnings = {}  # one for each missing secret, by its name
 
-    def narrowed(task: Task) -> Task:
+    def with_skips(task: Task) -> Task:
         task = with_known_logins(task, known)
         steps = task.steps() if task.skip_reason is None else ()
-        live = [step for step in steps if step.skip_reason is None]
-        secret_of = {step.id: lacking_secret(step, task, known) for step in live}
-        lacking = {step_id: name for step_id, name in secret_of.items() if name}  # a missing secret, by step id
+        unskipped = [step for step in steps if step.skip_reason is None]
+        lacking: dict[str, str] = {}  # the name of a missing secret, by step id
+        for step in unskipped:
+            if secret := lacking_secret(step, task, known):
+                lacking[step.id] = secret
         if not lacking:
             return task
         for name in lacking.values():
             warnings[name] = _warning(name, task, reserved)
         reasons = {step_id: _reason(name, reserved) for step_id, name in lacking.items()}
-        return _with_skipped_steps(task, reasons, is_all=len(lacking) == len(live))
+        return _with_skipped_steps(task, reasons, is_all=len(lacking) == len(unskipped))
 
-    tasks = with_each_task(planned.plan, narrowed).tasks
+    tasks = with_each_task(planned.plan, with_skips).tasks  # also changes the variants
+    # If C needs B, B needs A, and B is skipped, then C must still wait for A.
     plan = replace(planned.plan, tasks=with_needs_past_skipped(tasks))
     refuse_skipped_choices(plan)
     findings = (*planned.findings, *warnings.values())
+    # A skip is "external" if it comes from the Git context or from a missing secret.
     has_skips = planned.has_external_skips or bool(warnings)
     return replace(planned, plan=plan, findings=findings, has_external_skips=has_skips)
 
@@ -76,22 +84,24 @@ def with_only(plan: Plan, names: Sequence[str]) -> Plan:
     for name in names:
         task, label = _chosen(plan, with_plain_spaces(name))
         labels.setdefault(task.name, []).append(label)
+    # The dependencies of the selected tasks. A selected task is among them only if another one needs it.
     needed = all_upstream_of(labels, {task.name: task.needs for task in plan.tasks})
     # A task of a called pipeline, such as `ci/test`, also needs the task `ci` that calls this pipeline.
     needed |= {call for name in labels for call in calls_around(name, plan.callers)}
     title = short_line(f"only {', '.join(names)}", limits.TITLE_CHARS_MAX)
 
-    def narrowed(task: Task) -> Task:
+    def limited_to_selection(task: Task) -> Task:
         is_selected_whole = None in labels.get(task.name, ())
         if task.name in needed or is_selected_whole:
             return task
         if task.name in labels and task.matrix is not None:
-            return replace(task, matrix=replace(task.matrix, only=tuple(map(str, labels[task.name]))))
+            selected = tuple(map(str, labels[task.name]))  # no label is None here, so `str` only narrows the type
+            return replace(task, matrix=replace(task.matrix, only=selected))
         # A skipped task has no runtime expressions (`late`) to evaluate.
         return replace(task, skip_reason=task.skip_reason or f"the run is for {title}", late=())
 
     caption = replace(plan.caption or Caption(), title=title)
-    return replace(plan, tasks=tuple(map(narrowed, plan.tasks)), only=tuple(names), caption=caption)
+    return replace(plan, tasks=tuple(map(limited_to_selection, plan.tasks)), only=tuple(names), caption=caption)
 
 
 def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
@@ -126,12 +136,12 @@ def _problem_of_choice(task: Task, label: str | None) -> str | None:
     """Return why nothing would run for a task, or for its matrix job `label`. Return None if something would."""
     if task.skip_reason:
         return f"it is skipped: {displayed(task.skip_reason)}"
-    jobs = task.variants  # the plans of the selected jobs, if they have their own; a label narrows them below
+    jobs = task.variants  # the plans to check; with a label, only those of the selected jobs
     # The labels of a matrix that is computed during the run cannot be checked yet.
     has_late_matrix = any(one.kind is LateKind.MATRIX for one in task.late)
     if label is not None and task.matrix and not has_late_matrix:
-        legs, _ = legs_of(task.matrix, {})  # a leg is a matrix job
-        variant_of = variant_finder(task)
+        legs, _count = legs_of(task.matrix, late={})
+        variant_of = variant_finder(task)  # maps a job's matrix values to its variant, if it has one
         if problem := problem_of_labels([label], legs):
             return problem
         jobs = tuple(task_of_job(task, variant_of(leg.values)) for leg in legs if leg.label == label)
@@ -141,9 +151,9 @@ def _problem_of_choice(task: Task, label: str | None) -> str | None:
 
 
 def with_known_logins(task: Task, known: Container[str]) -> Task:
-    """Remove the logins of builds whose password is unavailable. A working tree is then built, but not pushed."""
+    """Remove the registry logins whose password is unavailable, so that their steps are not skipped for lack of it."""
 
-    def narrowed(step: Step) -> Step:
+    def without_unavailable(step: Step) -> Step:
         settings = step.build or step.publish
         if settings is None:
             return step
@@ -156,7 +166,9 @@ def with_known_logins(task: Task, known: Container[str]) -> Task:
         secrets = tuple(use for use in step.secrets if use.variable not in lacking)
         return replace(step, build=build, publish=publish, secrets=secrets)
 
-    return replace(task, body=with_steps(task.body, narrowed)) if task.has_build or task.has_publish else task
+    return (
+        replace(task, body=with_steps(task.body, without_unavailable)) if task.has_build or task.has_publish else task
+    )
 
 
 def lacking_secret(step: Step, task: Task, known: Container[str]) -> str | None:

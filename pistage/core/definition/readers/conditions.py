@@ -1,7 +1,18 @@
 """Evaluation of the `when` key, which decides whether a task or step runs.
 
 Its value is either a keyword (`success`, `failure` or `always`) or a condition. Keywords take effect during the run.
-Conditions are decided during planning, unless they read runtime values.
+Conditions are decided during planning, unless they read runtime values. Such a condition is called "late".
+
+There are three entry points, each of which builds on the one before:
+
+- `evaluate_when` evaluates a single keyword or condition.
+- `evaluate_when_list` also accepts a list of both, such as `[always, .x == 1]`.
+- `decide_when` also accepts `failure()` of GitHub Actions, and records facts about the condition for later checks. The
+  planner uses it to decide what runs.
+
+`scope` has the values that a condition can read, and `renderer` evaluates templates. A template consists of "segments":
+expressions and the literal text between them. A "slip" is a probable mistake. It is an error in a newly submitted file,
+but only a warning in a stored file or a called action.
 """
 
 from __future__ import annotations
@@ -25,7 +36,7 @@ from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
 from pistage.value import Frozen, replace
 
-_WORDS = frozenset(When)
+_KEYWORDS = frozenset(When)
 #: GitHub Actions' `failure()`, optionally followed by `&& CONDITION`. The groups are the keyword and the condition.
 _STATUS_FUNCTION = re.compile(r"(success|failure|always)\(\)(?:\s*(?:&&|and\b)\s*(.+))?", re.DOTALL)
 _DENIALS = frozenset({"no", "off", "n", "0", "null", "none"})  # strings that a user may have intended as false
@@ -61,13 +72,13 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
         return _report_invalid(node, _HINT, report)
     if node.kind is ScalarKind.TEXT:
         node = replace(node, text=node.text.strip())  # a YAML block scalar ends with a newline
-        _check_its_meaning(node, scope, renderer, report)
+        _report_odd_condition(node, scope, renderer, report)
     if _is_boolean(node, scope):
         return _result_of(is_true(node), node)
-    if node.text in _WORDS:
+    if node.text in _KEYWORDS:
         return ConditionResult(when=When(node.text))
     if renderer.is_late(node, scope):
-        late = renderer.late_condition(node, scope, report)
+        late = renderer.late_condition(node, scope, report)  # None after an error
         # A template could render to `failure` or `always`, which must be known before the run starts. `as_when` marks
         # it, so that such a result is an error.
         return ConditionResult(late=as_when(late) if late and is_template(node.text) else late)
@@ -86,7 +97,7 @@ def evaluate_when_list(node: Node | None, scope: Scope, renderer: Renderer, repo
     if not isinstance(node, ListNode):
         return evaluate_when(node, scope, renderer, report)
     words = [item.text if isinstance(item, ScalarNode) else "" for item in node.items]
-    if len(words) == 2 and words[0] in _WORDS:
+    if len(words) == 2 and words[0] in _KEYWORDS:
         result = evaluate_when(node.items[1], scope, renderer, report)
         if result.when is None:
             return replace(result, when=When(words[0]))
@@ -102,7 +113,7 @@ def decide_when(
     `renderer.conditions` collects the conditions of the top-level file for later checks. `renderer.skips_by_git` is set
     if the Git context, such as `.git.branch`, may cause a skip.
     """
-    node = _with_keyword(node, renderer)
+    node = _without_status_function(node, renderer)
     evaluate = evaluate_when_list if may_be_list else evaluate_when
     result = evaluate(node, scope, renderer, report)
     condition = node.items[-1] if isinstance(node, ListNode) and node.items else node
@@ -110,10 +121,11 @@ def decide_when(
     if isinstance(condition, ScalarNode) and is_in_top_level_file:
         renderer.conditions[condition.line, condition.column] = condition
     # A literal keyword reads no Git values. But a template that does read them may have rendered to `failure`.
-    is_keyword = isinstance(node, ScalarNode) and node.text in _WORDS
+    is_keyword = isinstance(node, ScalarNode) and node.text in _KEYWORDS
     may_skip = result.skip_reason is not None or result.late is not None or result.when is When.FAILURE
-    is_decisive = may_skip and not is_keyword and not scope.is_skipped
-    if is_decisive and renderer.reads_git(node, scope, is_condition=True):
+    # If the enclosing task or action is skipped anyway (`scope.is_skipped`), this condition makes no difference.
+    may_cause_skip = may_skip and not is_keyword and not scope.is_skipped
+    if may_cause_skip and renderer.reads_git(node, scope, is_condition=True):
         # Git does not matter if the condition is already false because of ordinary parameters.
         renderer.skips_by_git |= not _is_false_without_git(condition, scope, renderer)
     return result
@@ -128,9 +140,9 @@ def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report
     """
     if node is None:
         return False
-    own = LintReport()
-    result = evaluate_when(node, scope, renderer, own.for_document(report.action))
-    if own.findings or result.when is not None:
+    scratch = LintReport()  # keeps the errors out of `report`
+    result = evaluate_when(node, scope, renderer, scratch.for_document(report.action))
+    if scratch.findings or result.when is not None:
         message = "'effects' is not true, false or a condition on known parameters, so it counts as true"
         report.warn(node, "bad-effects", message, "write effects: true, or a condition such as effects: .push")
         return True
@@ -163,8 +175,9 @@ def _hint_if_mistaken(text: str, scope: Scope, renderer: Renderer) -> str:
 
 def _evaluate_template(node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport) -> ConditionResult:
     """Evaluate a `when` in braces, which may render to a keyword. A value that is not known yet counts as true."""
+    # `SpecialValues.TEXT` lets the template read free-text inputs.
     value, is_known = renderer.value(node, scope, report, SpecialValues.TEXT)
-    if isinstance(value, str) and value.strip() in _WORDS:
+    if isinstance(value, str) and value.strip() in _KEYWORDS:
         return ConditionResult(when=When(value.strip()))
     if isinstance(value, str) and (hint := _suggestion(value)):
         wrong_kind(report, replace(node, text=value), "when", _EXPECTED, hint)
@@ -176,7 +189,7 @@ def _report_invalid(node: Node, hint: str, report: DocumentReport) -> ConditionR
     return ConditionResult()
 
 
-def _with_keyword(node: Node | None, renderer: Renderer) -> Node | None:
+def _without_status_function(node: Node | None, renderer: Renderer) -> Node | None:
     """Rewrite `failure()` of GitHub Actions as `failure`, and `failure() && .x` as `[failure, .x]`."""
     if not isinstance(node, ScalarNode):
         return node
@@ -205,7 +218,7 @@ def _is_false_without_git(node: Node | None, scope: Scope, renderer: Renderer) -
     if len(segments) != 1 or not isinstance(segments[0], Expression):
         return False
     for operand in conjuncts_of(segments[0]):
-        names = operand.names | operand.guarded
+        names = operand.names | operand.guarded  # the guarded names may lack a value, as in `.x | default(1)`
         if not scope.reads_git(names) and not scope.late_names_in(names):
             with suppress(TemplateError):  # evaluated alone, an operand may fail because it relies on an earlier one
                 value = value_of_expression(operand, scope.values, renderer.fuel)
@@ -214,11 +227,12 @@ def _is_false_without_git(node: Node | None, scope: Scope, renderer: Renderer) -
     return False
 
 
-def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport) -> None:
+def _report_odd_condition(node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport) -> None:
     """Report a `when` condition that probably does not mean what its author intended.
 
     For example, `{{ .branch }} == 'main'` renders to a non-empty string, so it is always true. If an expression has
-    several problems, only the most serious is reported.
+    several problems, only the most serious is reported. A slip's message usually ends in "; it is ignored". The
+    condition still applies, so `effect=""` omits that.
     """
     if node.text.isidentifier():
         return
@@ -239,7 +253,7 @@ def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, repor
 
 
 def _suggestion(text: str) -> str:
-    near = closest_match(text, _WORDS)
+    near = closest_match(text, _KEYWORDS)
     return f"did you mean '{near}'?" if near else ""
 
 
@@ -248,7 +262,8 @@ def _may_be_given_later(scope: Scope, renderer: Renderer) -> bool:
 
     That is possible only during `lint`, and only in the top-level file rather than in a called action.
     """
-    return scope.is_root and not renderer.is_strict
+    is_lint = not renderer.is_strict
+    return scope.is_root and is_lint
 
 
 def _is_true_condition(value: Value, node: ScalarNode, report: DocumentReport) -> bool:

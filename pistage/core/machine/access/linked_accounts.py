@@ -6,7 +6,8 @@ the user owns the account with that id. It does not prove that the user has no o
 linked a spare one. Nor does it prove that the user still has the account's login, which they can give away.
 
 A "login" is an account's user name at its provider. A "place" is a provider's URL without the scheme. A user's
-"subject" is the one account with which they log in by single sign-on, stored as "ISSUER_URL ACCOUNT_ID".
+"subject" is the one account with which they sign in to Pistage, stored as "ISSUER_URL ACCOUNT_ID". For example, the
+subject "https://git.example.com 42" has the place `git.example.com`, and that account may have the login `ann`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 from pistage.remedies import RemedyCode
 
-#: The query of `users_of`. An empty :id or :login is unknown and matches nothing. The three parts select users:
+#: The query of `users_of`. :place, :id and :login describe the account, and :subject is "PLACE ID". An empty :id or
+#: :login is unknown and matches nothing. The three parts, which UNION joins, select users:
 #: 1. with a link to :id at this provider, or a link at any provider whose login is :login or `:login@domain`;
 #: 2. whose subject is this account (`replace` drops a trailing slash of the issuer's URL);
 #: 3. whose current or former name is :login, `:login@domain`, or for single sign-on users a form like `:login-2`.
@@ -74,7 +76,8 @@ _UNLINK: Final = """
 DELETE FROM linked_account WHERE user = ? AND provider = ? AND ? IN ('', account_id) AND ? IN ('', login)
 RETURNING account_id, is_self
 """
-#: `is_own_subject` records that the user chose the subject themselves. Such a user gets no roles from its groups.
+#: `is_own_subject` records that the user chose the subject themselves. Such a user gets no roles from single sign-on
+#: groups. Otherwise they could leave a group, sign in only with their password, and keep the group's role.
 _SET_OWN_SUBJECT: Final = "UPDATE user SET subject = ?, is_own_subject = 1 WHERE name = ? AND subject IS NULL"
 _UNLINK_SELF: Final = "DELETE FROM linked_account WHERE user = ? AND provider = ? AND account_id = ? AND is_self"
 
@@ -96,17 +99,21 @@ def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | 
 
 
 def owners_of(db: sqlite3.Connection, *, forge_url: str, account_id: str, login: str) -> frozenset[str]:
-    """Return the users who are linked to an account at this Git provider, or whose name is exactly its login."""
+    """Return the users who are linked to an account at this Git provider, or whose name is exactly its login.
+
+    This is narrower than `users_of`, because similar names, former names and the logins in self links do not count.
+    """
     parameters = {"place": place_of(forge_url), "login": login.lower()}
     by_login = {name for (name,) in db.execute(_HAS_LOGIN, parameters)} if login else set()
-    return users_of(db, forge_url=forge_url, account_id=account_id, login="") | by_login
+    by_id = users_of(db, forge_url=forge_url, account_id=account_id, login="")  # without a login, only the id matches
+    return by_id | by_login
 
 
 def has_other_account(db: sqlite3.Connection, user: str, *, forge_url: str, account_id: str, login: str) -> bool:
     """Return whether a user is linked to accounts at a Git provider, but not to the account `account_id`.
 
-    In that case the account must not be attributed to the user, even if its login matches the user's name. Links that
-    the user made are no such proof.
+    In that case the account must not be attributed to the user, even if its login matches the user's name. Self links
+    do not count as other accounts, because the user may have linked a spare one.
     """
     parameters = (place_of(forge_url), account_id, login.lower(), json.dumps([user]))
     return db.execute(WITH_OTHER_ACCOUNT, parameters).fetchone() is not None
@@ -143,7 +150,7 @@ def link(tx: Transaction, command: c.LinkAccount) -> None:
     """
     account = accounts.require_account(tx, command.user)
     if command.is_self and command.is_sso:  # the user asks to log in with an account that they have already linked
-        _allow_login(tx, command)
+        _allow_sign_in(tx, command)
         return
     if command.is_sso:
         if account.kind is UserKind.SERVICE:
@@ -153,7 +160,7 @@ def link(tx: Transaction, command: c.LinkAccount) -> None:
 
 
 def note(tx: Transaction, user: str, provider: str, account_id: str, login: str, *, is_self: bool = False) -> None:
-    """Link an account at a Git provider or single sign-on provider to a user, unless the link exists.
+    """Store a link between a user and an account, unless it exists. Unlike `link`, this never changes the subject.
 
     Raise PistageError `conflict` if the user has too many links. Evicting old links would be unsafe: a user could then
     hide one of their accounts by logging in under many new names.
@@ -168,34 +175,34 @@ def note(tx: Transaction, user: str, provider: str, account_id: str, login: str,
 def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
     """Remove the links between a user and their accounts at a Git provider or single sign-on provider.
 
+    The command selects links by `account_id` and by `login`, where an empty value matches all. With `keeps_link`, no
+    link is removed, and the account only stops being the user's subject.
+
     Unlinking the single sign-on account also ends the user's browser sessions, and removes the roles that came from
     single sign-on groups.
     """
     name = accounts.require_account(tx, command.user).name
     provider = provider_of(command.provider)
-    issuer, _, sso_id = _subject_of(tx, name).partition(" ")
-    logs_in_there = bool(issuer) and provider_of(issuer) == provider
-    if command.keeps_link:  # only stop the account from logging in
-        if logs_in_there and command.account_id == sso_id:
-            _end_login(tx, name)
+    issuer, _, subject_id = _subject_of(tx, name).partition(" ")
+    has_subject_there = bool(issuer) and provider_of(issuer) == provider
+    if command.keeps_link:
+        if has_subject_there and command.account_id == subject_id:
+            _remove_subject(tx, name)
         return
     removed = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).fetchall()
     # An account has one row for each login that it has had. For a self link, remove all these rows, and also end the
     # ability to log in with the account. Otherwise the next sign-on would link the account again without `is_self`, and
     # so with more trust than before.
-    own_ids = sorted({account_id for account_id, is_self in removed if is_self})
-    tx.db.executemany(_UNLINK_SELF, [(name, provider, account_id) for account_id in own_ids])
-    selects_all_accounts = not command.account_id and not command.login
-    selects_sso_id = command.account_id == sso_id and not command.login
-    selects_sso_account = selects_all_accounts or selects_sso_id
-    if logs_in_there and (selects_sso_account or sso_id in own_ids):
-        _end_login(tx, name)
+    self_linked_ids = sorted({account_id for account_id, is_self in removed if is_self})
+    tx.db.executemany(_UNLINK_SELF, [(name, provider, account_id) for account_id in self_linked_ids])
+    if has_subject_there and (_selects_whole_account(command, subject_id) or subject_id in self_linked_ids):
+        _remove_subject(tx, name)
     elif not removed:
         message = f"{name} has no such account at {provider[:200]}"
         raise PistageError(Code.NOT_FOUND, message, hint="`pistage user ls` shows the linked accounts")
 
 
-def _allow_login(tx: Transaction, command: c.LinkAccount) -> None:
+def _allow_sign_in(tx: Transaction, command: c.LinkAccount) -> None:
     """Let a user log in with an account that they have linked themselves.
 
     Raise PistageError `conflict` if the user already logs in with another account, or another user with this one.
@@ -216,7 +223,15 @@ def _allow_login(tx: Transaction, command: c.LinkAccount) -> None:
     tx.db.execute(_SET_OWN_SUBJECT, (subject, command.user))
 
 
-def _end_login(tx: Transaction, name: str) -> None:
+def _selects_whole_account(command: c.UnlinkAccount, account_id: str) -> bool:
+    """Return whether a command removes all links to an account, and not just the link for one login."""
+    if command.login:
+        return False
+    return not command.account_id or command.account_id == account_id
+
+
+def _remove_subject(tx: Transaction, name: str) -> None:
+    """End a user's single sign-on, together with their browser sessions and the roles from their groups."""
     tx.db.execute("UPDATE user SET subject = NULL, is_own_subject = 0 WHERE name = ?", (name,))
     rows.remove_sessions(tx, "owner = ?", (name,))
     accounts.set_groups(tx, name, groups=(), roles={}, is_operator=False)

@@ -1,7 +1,12 @@
 """Queries for attempts that cannot start on their assigned agent, and for agents that can be retired.
 
 An attempt is "unplaced" while it waits for capacity on its assigned agent; `task.unplaced_at` says since when. A "gang"
-is a group of co-located tasks, which must run on one agent because they share networks or volumes.
+is a group of co-located tasks, which must run on one agent because they share networks or volumes. A task's
+"demand" is what it requires of an agent.
+
+Two imported queries have no WHERE clause, so that one can be appended. `WAITING` selects tasks with their runs, for
+`waiting_task` to convert. `AGENTS` selects agents, for `agent_in` to convert. This module's own SQL follows the
+functions.
 """
 
 from __future__ import annotations
@@ -55,13 +60,13 @@ async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
     task = waiting_task(tuple(row))
     demand = replace(demands.from_json(task.demand), is_untrusted=task.is_untrusted)
     # A project without a row gives None, which counts as using shared agents.
-    is_shared = await snapshot.value("SELECT uses_shared_agents FROM project WHERE name = ?", (task.project,)) != 0
+    uses_shared = await snapshot.value("SELECT uses_shared_agents FROM project WHERE name = ?", (task.project,)) != 0
     for other in await snapshot.rows(_OTHERS, (attempt_id,)):
         agent = agent_in(tuple(other))
         is_used_up = agent.once == "spent"  # a single-use agent that has already had its task
         if agent.info.id in task.refused_by or is_used_up:
             continue
-        serves_project = takes_tasks_of(agent.projects, task.project, uses_shared_agents=is_shared)
+        serves_project = takes_tasks_of(agent.projects, task.project, uses_shared_agents=uses_shared)
         if serves_project and not any(demands.mismatches(demand, agent.info)):
             return True
     return False
@@ -69,10 +74,10 @@ async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
 
 async def agents_of_project(snapshot: Snapshot, project: str) -> list[AgentChanged]:
     """Return the agents that are up and may take tasks of a project."""
-    is_shared = await snapshot.value("SELECT uses_shared_agents FROM project WHERE name = ?", (project,)) != 0
+    uses_shared = await snapshot.value("SELECT uses_shared_agents FROM project WHERE name = ?", (project,)) != 0
     rows = await snapshot.rows(f"{AGENTS} WHERE state = 'up' AND json_valid(info) ORDER BY id")
     agents = (agent_in(tuple(row)) for row in rows)
-    return [one for one in agents if takes_tasks_of(one.projects, project, uses_shared_agents=is_shared)]
+    return [one for one in agents if takes_tasks_of(one.projects, project, uses_shared_agents=uses_shared)]
 
 
 async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
@@ -115,16 +120,18 @@ WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT ag
 #: A template for an SQL expression: whether `task` may move to another agent. Suppose that `build` and `test` share a
 #: volume. Once `build` has run on an agent, `test` is tied to that agent.
 #:
-#: A task without a gang may always move. Otherwise the subquery looks for an attempt that ties the gang to an agent.
-#: It calls that attempt `earlier`, and the attempt's task `other`. All of the following must be true:
+#: A task without a gang may always move. Any other task may move unless some attempt ties its gang to an agent. The
+#: subquery calls that attempt `earlier`, and the attempt's task `other`. It ties the gang if all of this is true:
 #:
 #: - `other` is in the same gang as `task`.
 #: - The agent did not hand `earlier` back before it started (`is_returned`).
 #: - `earlier` is not the current attempt of `task` itself.
-#: - `earlier` is a past attempt of `other`, or else it meets the condition `current_attempt_ties`.
-#: - The agent of `earlier` is up, and has not released its gangs in a drain (`PINS_TASKS`).
+#: - `earlier` has got far enough. A past attempt of `other` always has. For its current attempt, the placeholder
+#:   `current_attempt_ties` decides.
+#: - The agent of `earlier` is up, and no drain has allowed its gangs to move elsewhere (`PINS_TASKS`).
 #:
-#: `current_attempt_ties` is a placeholder for `str.format`, which `_IS_FREE` and `_NONE_BEGUN` fill in.
+#: The template has two uses. In `_IS_FREE`, a current attempt ties the gang once it has capacity on the agent. In
+#: `_NONE_BEGUN`, it does so only once it has started a step or has finished.
 _IS_FREE_UNLESS: Final = f"""(task.gang IS NULL OR NOT EXISTS (
   SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
   WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
@@ -135,9 +142,12 @@ _IS_FREE_UNLESS: Final = f"""(task.gang IS NULL OR NOT EXISTS (
 _OTHER_IS_PLACED: Final = "other.unplaced_at IS NULL"
 #: SQL expression: whether `task` may move. A current attempt ties the gang to its agent once it has capacity there.
 _IS_FREE: Final = _IS_FREE_UNLESS.format(current_attempt_ties=_OTHER_IS_PLACED)
-#: SQL expression: whether an unplaced `task` may move. This is a faster form of `_IS_FREE`, which gives the same answer
-#: for all unplaced tasks of a gang and so need only be evaluated once per gang. The innermost query picks one unplaced
-#: attempt of each gang. Its alias is also `task`, because that is the name to which `_IS_FREE` refers.
+#: SQL expression: `_IS_FREE` for an unplaced `task`, in a faster form. All unplaced tasks of a gang get the same
+#: answer, so it is computed only once per gang. From the inside out:
+#:
+#: 1. The innermost query picks one unplaced attempt of each gang. It has the alias `task`, which `_IS_FREE` reads.
+#: 2. The query around it keeps the gangs that are free to move.
+#: 3. The outer `task` may move if it has no gang, or is in one of those gangs.
 _MAY_MOVE: Final = f"""(task.gang IS NULL OR (task.run_id, task.gang) IN (
   SELECT run_id, gang FROM (
     SELECT run_id, gang, MIN(attempt_id) AS attempt_id FROM task INDEXED BY task_unplaced

@@ -1,8 +1,13 @@
 """Queries for a single run: resolving a reference to it, and loading its summary, plan and events.
 
-A *remote* run was submitted from a working tree that is a clone of a connected repository. In the `task` table,
-`leg_of` is set for a matrix job and `call_of` for a task of a call. In the SQL, `json_valid` keeps one damaged row from
-failing a query, and a unary `+` before a column keeps SQLite from choosing an index on it.
+A user can start a run from their working tree. Such a run is *remote* if the tree is a clone of a connected repository.
+A run's *head* is its summary row, and has nothing to do with Git.
+
+A *call* is a task that adds another pipeline's tasks to the run. With a matrix, it adds one copy of them for each
+*item*. In the `task` table, `leg_of` is the position of a job's matrix, and `call_of` that of the call around a task.
+
+In the SQL, `json_valid` keeps one damaged row from failing a query, and a unary `+` before a column keeps SQLite from
+choosing an index on it.
 
 History compaction compresses the details of a finished run, such as its tasks and events. A function that reads them
 needs the decorator `reads_details`, which gives it a snapshot in which they are available as ordinary rows.
@@ -84,7 +89,7 @@ async def earlier_request(
     """Detect a retried submission, and return the runs that the original request created.
 
     A retry has the same Idempotency-Key (`key`) and the same body as a recent request. The body counts as the same if
-    the stored digest is one of `digests`. There can be several, because it may have been stored as a keyed hash.
+    the stored digest is one of `digests`. One body has several digests, because it may be stored as a keyed hash.
 
     Return the id and number of each run, or None if the request is not a retry.
     """
@@ -146,7 +151,10 @@ class RunToRetry(Frozen):
 async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     """Load the state and tasks of a run to be retried. The run must exist."""
     [run] = await snapshot.rows("SELECT name, number, state FROM run WHERE id = ?", (run_id,))
-    # A matrix job without a plan of its own has an empty `spec`, so its `files` is NULL.
+    # - `gang` identifies a group of tasks that must run on one agent.
+    # - `leg_of` and `called_by` are the names, not the positions, of the task's matrix and call.
+    # - `is_replaced` means that a later deployment to the same environment has replaced that of the task.
+    # - `files` lists the artifacts that the task takes. It is NULL for a matrix job without a plan (`spec`) of its own.
     rows = await snapshot.rows(
         f"SELECT name, state, needs, gang, is_skip_planned, {MATRIX_NAME} AS leg_of, {IS_REPLACED} AS is_replaced,"
         f" {CALL_NAME} AS called_by,"
@@ -196,14 +204,18 @@ async def _producers_of_deleted_inputs(
     producers: dict[_Input, list[str]] = {}
     for task, artifact in await removed_artifacts(snapshot, run_id):
         artifact_name = _BUILT_IMAGE if artifact.startswith(IMAGE_ARTIFACT) else artifact
-        for source in (task, *calls_around(task, parents)):
+        enclosing = calls_around(task, parents)  # despite its name, this follows `parents` through matrices too
+        for source in (task, *enclosing):
             producers.setdefault((source, artifact_name), []).append(task)
     return producers
 
 
 @reads_details
 async def _image_inputs(snapshot: Snapshot, run_id: str) -> dict[str, list[_Input]]:
-    """Return the built images that each task may use, by task name."""
+    """Return the built images that each task may use, by task name.
+
+    A task may use the images of a dependency if it reads that dependency's outputs or artifacts.
+    """
     rows = await snapshot.rows("SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL", (run_id,))
     tasks = (codec.from_json(Task, spec) for (spec,) in rows)
     inputs = {}
@@ -268,7 +280,7 @@ async def matching_pipeline_names(snapshot: Snapshot, project: str, name: str) -
 
 
 async def name_last_run(snapshot: Snapshot, project: str, name: str) -> str:
-    """Resolve a pipeline name that may refer to several pipelines to the one that ran most recently.
+    """Return the full name of the pipeline that ran last, among those to which `name` may refer.
 
     For example, `CI` may refer to `shop/CI` (see `matching_pipeline_names`).
     """
@@ -341,6 +353,7 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_rem
             row = await snapshot.row(_NEWEST, (project, pipeline))
         if row is not None and is_visible(row):
             found.append(row)
+        # Remote runs do not count, because `_runs_to_suggest` drops them as soon as there is any other run.
         has_enough_to_suggest = sum(not run["is_remote"] for run in found) > _NAMED_MAX
         if has_enough_to_suggest:
             break

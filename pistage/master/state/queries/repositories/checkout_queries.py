@@ -1,8 +1,13 @@
-"""Queries that determine which repositories a run's checkout may read, and which checkouts are stored.
+"""Queries for checkouts: which ones are stored, where an attempt finds a stored one, and a run's repository.
 
 A task that deploys stores its checkout as an artifact, so that a later rollback gets the same files without Git. A
 "remote run" also gets its files from an artifact: the working tree that a user has uploaded. A "bundle" is the digest
 that identifies an artifact's content.
+
+A rollback repeats the deploying task, the later tasks that test the deployment, and the tasks that share volumes or
+networks with them. The name of a stored checkout includes its settings, such as the depth. The other tasks use the
+deploying task's checkout if it has the name that they need, and store their own otherwise. The deploying task never
+uses theirs, since their agents may be less trusted.
 """
 
 from __future__ import annotations
@@ -21,24 +26,25 @@ from pistage.master.state.database import Snapshot
 _OF_RUN: Final = """
 SELECT COALESCE(repository, ''), IIF(is_untrusted, COALESCE(NULLIF(stranger, ''), id), '') FROM run WHERE id = ?
 """
-# A FROM clause that pairs an attempt and its task with each deployment of the same run.
+
+# In the following fragments and queries, ?1 is the attempt's id, and ?2 the name of the artifact with the checkout.
+
+# A FROM clause that pairs an attempt and its task with each deployment of the same run. The last join leaves out the
+# deployments without an existing repository.
 _DEPLOYMENTS: Final = """
 attempt JOIN task USING (run_id, position) CROSS JOIN deployment ON deployment.run_id = task.run_id
 CROSS JOIN repository ON repository.id = deployment.repository_id
 """
 # A condition on `_DEPLOYMENTS`: the attempt's task is the deploying task, or one of its matrix jobs (`leg_of`).
 _IS_DEPLOYING_TASK: Final = "deployment.position = COALESCE(leg_of, task.position)"
-# A condition on `_DEPLOYMENTS`: the attempt's task is a test or a co-located task (`gang`), and the deploying task has
-# not stored the artifact ?2.
+# A condition on `_DEPLOYMENTS`: the attempt's task tests the deployment (`IS_TEST`) or shares volumes or networks
+# (`gang`), and the deploying task has not stored the artifact ?2.
 _NEEDS_OWN_CHECKOUT: Final = f"""({IS_TEST} OR gang IS NOT NULL) AND NOT EXISTS (
   SELECT 1 FROM artifact WHERE (run_id, position, name) = (task.run_id, deployment.position, ?2))"""
-# A rollback repeats the deploying task, its tests, and the tasks that share volumes or networks with them. Those other
-# tasks can use the deploying task's checkout. The deploying task never uses theirs, since their agents may be less
-# trusted.
-#
 # The query has a row if the attempt ?1 must store its checkout as the artifact ?2. All of this must hold:
 #
-# - The run has a deployment that neither retires its environment nor is in the state `kept`.
+# - The run really deploys. A task that removes its environment (`is_retirement`) does not count. Nor does the state
+#   'kept', in which the run relies on an earlier deployment without repeating it.
 # - The attempt's task is the deploying task, or needs a checkout of its own.
 # - The run is not itself a rollback.
 # - The run is trusted.
@@ -52,15 +58,14 @@ AND NOT EXISTS (SELECT 1 FROM deployment WHERE run_id = task.run_id AND is_rollb
 AND (SELECT is_untrusted IS NULL FROM run WHERE id = task.run_id)
 AND (SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= ?3
 """
-# Selects the stored checkout for an attempt of a rollback. ?1 is the attempt, and ?2 the artifact's name. The artifact
-# names the task that stored it in `task_name`. That may be the attempt's own task, which the `ORDER BY` prefers, or the
-# deploying task.
+# Selects the stored checkout for an attempt of a rollback. The artifact names the task that stored it in `task_name`.
+# That may be the attempt's own task, which the `ORDER BY` prefers, or the deploying task.
 _STORED: Final = f"""
 SELECT bundle FROM {_DEPLOYMENTS} CROSS JOIN artifact ON artifact.run_id = task.run_id AND artifact.name = ?2
 WHERE attempt.id = ?1 AND is_rollback AND task_name IN (task.name, deployment.task)
 ORDER BY task_name != task.name LIMIT 1
 """
-# Selects the uploaded working tree of an attempt's run.
+# Selects the uploaded working tree of an attempt's run. `IS_TREE` tells that artifact from the run's others.
 _UPLOADED: Final = f"""
 SELECT bundle FROM attempt CROSS JOIN artifact ON artifact.run_id = attempt.run_id AND {IS_TREE} WHERE attempt.id = ?
 """
@@ -89,7 +94,8 @@ async def repository_and_contributor(snapshot: Snapshot, run_id: str) -> tuple[s
     """Return (repository name, id of the external contributor) for a run, with "" for a missing value.
 
     An external contributor is someone without push access, such as the author of a pull request from a fork. Only
-    untrusted runs have such a contributor.
+    untrusted runs have such a contributor. If theirs is unknown, the run's id stands in, so the id is never "" for
+    an untrusted run.
     """
     ((name, stranger),) = await snapshot.rows(_OF_RUN, (run_id,))
     return name, stranger

@@ -294,6 +294,7 @@ def forget_schedule(tx: Transaction, schedule_id: str) -> None:
 def _extended(previous: MissedTimes, missed: MissedTimes) -> MissedTimes:
     """Return the occurrences of `previous`, continued by those of `missed`."""
     # A count of None means too many to count. If either count is None, the total is None too.
+    total: int | None
     if not previous.count:
         total = previous.count
     elif not missed.count:

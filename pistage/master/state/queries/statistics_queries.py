@@ -254,7 +254,7 @@ ORDER BY id DESC LIMIT ?3
 # the name of the pipeline that it runs, so COALESCE takes the first of these that exists:
 # 1. the name of the latest run of the schedule's file on the default branch,
 # 2. the name of the schedule's own latest run,
-# 3. the registered action that the schedule starts (`action`), or else its pipeline file (`definition`).
+# 3. the registered action that the schedule starts (`action`), or else the pipeline that it belongs to (`definition`).
 _SCHEDULES: Final = """
 SELECT pipeline, spec, decided_until FROM (
   SELECT spec, decided_until, COALESCE(

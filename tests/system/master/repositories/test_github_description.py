@@ -142,6 +142,8 @@ async def test_an_app_from_a_manifest_and_the_lists_of_repositories_fit(recorder
         await add_repository(api, PATH)
         commit = await github.push(PATH, {".pistage/ci.yaml": CI})
         await until(lambda: github.statuses(PATH, commit), 120)
+        # A master reads the log of deliveries by itself only if no delivery has arrived.
+        assert await (await api.master.context.remotes.load_forge("default", "git")).api.fetch_delivery_problem() == ""
     assert not recorder.problems, "\n".join(sorted(recorder.problems))
     assert [path for _, path, status in github.requests if status == 403] == []  # the manifest's permissions suffice
     assert {path for _, path in recorder.description.reached} >= {

@@ -418,7 +418,7 @@ def start(tx: Transaction, run_id: str) -> None:
 def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None:
     """Update a run's idle time and its own state, given the `states` in which it has tasks."""
     has_ended = all(one.is_terminal for one in states)
-    # `must_run_steps` is set for a local run, which fails if no step ran. It is read only once all tasks have ended.
+    # With `must_run_steps`, a local or remote run fails if no step ran. It is read only once all tasks have ended.
     state, cancel_reason, idle_since, must_run_steps, deploys = tx.db.execute(_RUN, (has_ended, run_id)).fetchone()
     if deploys:
         good_releases.update(tx, run_id)  # records whether the tests of the run's deployments have passed
@@ -434,7 +434,7 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
         # If `run_timeout` expired but let a deployment continue, the cause is in the column `reason` instead.
         (cancel_reason,) = tx.db.execute("SELECT NULLIF(reason, '') FROM run WHERE id = ?", (run_id,)).fetchone()
     if new is State.SUCCEEDED and must_run_steps and (reason := empty_runs.find_reason(tx.db, run_id)):
-        # A local run in which no step ran fails, because its success would be misleading.
+        # No step ran, so the run fails, because its success would be misleading.
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     elif cancel_reason and (reason := loaded_reason(tx.db, cancel_reason)).code is ReasonCode.RUN_DEADLINE:
         # `run_timeout` stops the tasks by cancelling them, but the run counts as failed.

@@ -102,7 +102,8 @@ class JobVariables(Frozen):
     - `written` has the global and job variables as the file spells them, such as {"ZIP": "$NAME.zip"}.
     - `matrix` has the names of the matrix variables.
     - `given` has a Pistage expression for each variable whose value the run decides, such as {"TARGET": ".TARGET"}.
-      These are the inputs, and the variables that a rule or an earlier job sets. It takes precedence over `written`.
+      These are the inputs, the registry's variables, and those that a rule or an earlier job sets. It takes precedence
+      over `written`.
     - `free` has the names of the inputs that accept free text instead of `options`. `template` rejects them.
     """
 

@@ -108,7 +108,7 @@ class AttemptWalk:
             case Block():
                 if await self.through(node, cases):
                     return True
-                # `excuse` discards the block's failures and returns True, unless a step in it was stopped or lost.
+                # `excuse` discards the block's failures and returns True, unless it has none or one is a stop or loss.
                 return node.may_fail and self._steps.excuse(node)
 
     def _is_skipped_only_by_stop(self, node: Node, *, has_failed: bool) -> bool:

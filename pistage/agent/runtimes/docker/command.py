@@ -164,10 +164,9 @@ class DockerContainer(SupervisedContainer):
                     return await self._read_starved(command, sink)
                 await self._engine.kill(self.id, "SIGKILL")
                 await self._engine.wait(self.id)
-                return await self._read_stopped(command, sink)
-            if isinstance(error, EngineGoneError):
+            elif isinstance(error, EngineGoneError):
                 raise  # only the connection has failed
-            if not await self._has_stopped():
+            elif not await self._has_stopped():
                 raise  # the engine refused a request, and not because the container has stopped
         return await self._read_stopped(command, sink)
 

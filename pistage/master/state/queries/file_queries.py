@@ -125,7 +125,8 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
 def _in_directory(directory: str, source: ArtifactSource, aliases: JobAliases) -> StoredFiles:
     """Place an artifact in `directory`, with one subdirectory for each matrix job or item that it comes from.
 
-    The alias is the path that Pistage used up to 0.5.0, where the agent creates a link. It is "" if both are the same.
+    Up to 0.5.0, a job's directory could have a hidden name, which starts with a dot. If the task mentions such a name,
+    the alias is the path with that name, where the agent creates a link. Otherwise the alias is "".
     """
     path = posixpath.join(directory, *(directory_of_leg(matrix, job) for matrix, job, _ in source.jobs))
     alias = posixpath.join(directory, *(aliases.alias_of(matrix, job) for matrix, job, _ in source.jobs))

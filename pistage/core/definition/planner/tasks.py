@@ -20,7 +20,7 @@ The jobs of a matrix usually share one plan. If a key needs a matrix value durin
 "Late" means evaluated during the run. A task's `late` values are its runtime expressions, such as
 `{{ .needs.build.outputs.image }}`. `scope.late` holds the names that such expressions may read.
 
-Two keys skip a task by its files. `paths` compares them with the last run that passed (`_use_after_paths`), and
+Two keys skip a task by its files. `paths` compares them with the last run that passed (`path_filters.with_skips`), and
 `changed` looks only at what the push or pull request changes (`_task_if_changed`).
 """
 

@@ -213,12 +213,12 @@ def test_small_erased_entries_leave_no_trace_in_pages_that_stay_in_use(
 
 
 def test_erased_entries_reach_no_temporary_file(tmp_path: Path) -> None:
-    def deleted_files_with_it() -> set[str]:
+    def temporary_files_with_it() -> set[str]:
         links = [link for link in Path("/proc/self/fd").iterdir() if link.is_file()]
-        deleted = [link for link in links if link.stat().st_nlink == 0 and "etilqs" in os.readlink(link)]
-        return {os.readlink(link) for link in deleted if SECRET in link.read_bytes()}
+        temporary = [link for link in links if link.readlink().name.startswith("etilqs")]  # SQLite's prefix
+        return {link.readlink().name for link in temporary if SECRET in link.read_bytes()}
 
-    before = deleted_files_with_it()
+    before = temporary_files_with_it()
     store = a_log(tmp_path)
     store._db.execute("PRAGMA secure_delete = OFF")
     write(store, secret_entries(1, 300))
@@ -226,7 +226,7 @@ def test_erased_entries_reach_no_temporary_file(tmp_path: Path) -> None:
     write(store, [], base=base(200))
     store.forgotten_to = 300
     write(store, [], base=base(300))
-    assert deleted_files_with_it() <= before
+    assert temporary_files_with_it() <= before
     store.close()
 
 

@@ -73,7 +73,7 @@ async def test_called_pipelines_run_as_they_would_alone(seed: int) -> None:
 @pytest.mark.parametrize(
     ("module", "name", "mutate"),
     [
-        (calls, "next_items", lambda real: lambda tx, call, _: real(tx, call, 9)),
+        (calls, "next_items", lambda real: lambda tx, call, most: real(tx, call, 9)),
         (call_items, "copy_for_item", lambda real: lambda task, item, names, _: real(task, item, names, '{"n": "a"}')),
         (states, "_state_for_others", lambda real: lambda state, may_fail: real(state, may_fail and 1)),
         (states, "_end_members", lambda _: lambda *_: None),

@@ -142,7 +142,8 @@ async def test_a_second_run_sends_little_but_another_user_sends_all(
 
     await log_in(clone, api, "ada")
     assert await sent_for("first") > 4_000_000
-    monkeypatch.setattr(UploadedTrees, "_holders", lambda _, uploader: [f"a day later {uploader.name}"])
+    periods = ("a day later", "the period before that")  # the first run's receipts have expired
+    monkeypatch.setattr(UploadedTrees, "_holders", lambda _, uploader: [f"{one} {uploader.name}" for one in periods])
     assert await sent_for("second") < 100_000
     await log_in(clone, api, "bob")
     assert await sent_for("second") > 4_000_000

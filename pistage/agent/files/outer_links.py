@@ -27,7 +27,7 @@ def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | Non
     `top` is the directory in the workspace that contains the link, or "" for the whole workspace. `names` lists the
     absolute paths at which the workspace is visible.
 
-    For example, with the `top` "app" and the name "/work", the link `app/bin/x -> /work/app/lib/x` gets the target
+    For example, with the `top` "app" and the name "/src", the link `app/bin/x -> /src/app/lib/x` gets the target
     `../lib/x`. That target still works when `top` is extracted elsewhere.
     """
     path = link.path[len(top) :].strip("/")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import chain, count
 from typing import Any, Final
 
 from pistage.core.values.nodes import MapNode, shortened, text_values
@@ -83,9 +84,11 @@ def _path_filter_outputs(
 
 
 def _filter_name(key: str, filters: dict[str, Draft], *, step_name: str) -> str:
-    """Return a name such as `web-app` for the filter `Web_App`. Append the step's name if `filters` has the key."""
-    unique_key = f"{key}-{step_name}" if key.lower() in filters else key
-    return re.sub(r"[^a-z0-9]+", "-", unique_key, flags=re.IGNORECASE).lower()
+    """Return a name such as `web-app` for the filter `Web_App`. A name that is in use gets a suffix."""
+    numbered = (f"{key}-{step_name}-{number}" for number in count(2))
+    candidates = chain([key, f"{key}-{step_name}"], numbered)
+    names = (re.sub(r"[^a-z0-9]+", "-", one, flags=re.IGNORECASE).lower() for one in candidates)
+    return next(name for name in names if name not in filters)
 
 
 def _files_in(patterns: Any) -> list[str]:

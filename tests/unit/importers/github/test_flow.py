@@ -188,6 +188,14 @@ def test_path_filter_keeps_all_alternatives_or_becomes_a_todo(count: int, is_con
         assert "write 'changed' on a task" in said(text)
 
 
+def test_path_filters_with_similar_names_keep_their_own_files() -> None:
+    filters = "{web_app: [a], web.app: [b], Web-App: [c]}"
+    step = f"{{id: f, uses: dorny/paths-filter@v3, with: {{filters: '{filters}'}}}}"
+    changes = f"outputs: {{a: '${{{{ steps.f.outputs.web_app }}}}'}}, steps: [{{uses: actions/checkout@v4}}, {step}]"
+    tasks = written(jobs(changes=changes, a="needs: changes, if: needs.changes.outputs.a == 'true'"))["tasks"]
+    assert tasks["changed-web-app"]["changed"]["files"] == ["a"]
+
+
 def test_repository_guard_holds_in_a_local_run() -> None:
     text = jobs(a="if: github.repository == 'Shop/prices'", b="if: github.repository_owner != 'shop'")
     assert started(text, event=GitEvent.LOCAL, repository="") == started(text) == "a"

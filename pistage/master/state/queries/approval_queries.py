@@ -1,14 +1,11 @@
 """Queries for pending approvals, the approvals of a run, and the rules on who may decide them.
 
-- The "starters" of a run are the users who caused it. They may not approve it, unless the terms have `allows_self`.
-  A retry inherits the starters of the run that it retries.
-- An approval's "terms" say who may give it and which secrets it covers.
-- A "demand" is a secret's or an environment's own list of approvers.
-- If a starter is unknown, a single approver could be that starter, so two users may have to approve. `first_approver`
-  is the first of them. A user is "cleared" if linked accounts prove that the user is not the unknown starter. A cleared
-  user may approve alone, except in a strict project.
-- A task's `reason` is the stored explanation of its state, as a code with fields.
-- A "shortage" is a message that too few users can give the approval.
+An approval's terms say who may give it and which secrets it covers. A secret or an environment can add a demand: its
+own list of approvers. A shortage is a message that too few users satisfy all of these.
+
+The starters of a run, the users who caused it, may not approve it unless the terms have `allows_self`. If a starter is
+unknown, a single approver could be that starter, so two users may have to approve. `run_starters` has the queries about
+who might be a starter.
 
 `@reads_details` makes a query work for a run whose history is compacted too.
 """
@@ -22,10 +19,8 @@ from typing import Final
 
 from pistage.api_types.approvals import Approval
 from pistage.core import codec
-from pistage.core.approval_explanations import OpenApproval, RetriedRun, explain_approval
+from pistage.core.approval_explanations import OpenApproval, explain_approval
 from pistage.core.approvals import ApprovalState, ApprovalTerms, approve_command
-from pistage.core.debug_marks import mark_in
-from pistage.core.machine.access.linked_accounts import WITH_OTHER_ACCOUNT, place_of
 from pistage.core.machine.environment_approvers import ENVIRONMENT_DEMAND
 from pistage.core.machine.runs import approver_pools, secret_versions
 from pistage.core.machine.runs.approval_requests import HAS_PEOPLE, RULES, demands_in, environment_demand_in
@@ -38,6 +33,7 @@ from pistage.core.reasons import Reason
 from pistage.core.repositories.pushes import Causes, ForgeAccount
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import run_starters
 from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.queries.run_queries import CAPTION_COLUMNS
 from pistage.master.state.timestamps import rfc3339
@@ -46,6 +42,7 @@ from pistage.wire import now_ms
 
 # The columns of an approval row.
 # - `unknown_starter` says why a starter is unknown, and is '' if all of them are known.
+# - `first_approver` is the user who has already approved, if two must.
 # - `run.debugged` records who opened a debug shell in the run, or is NULL.
 # - `takes_two`, the whole last line, is true if a starter is unknown and the project is strict (`strict_sql`).
 _COLUMNS: Final = f"""
@@ -113,26 +110,12 @@ WHERE task.run_id = ? AND task.state = 'pending' AND task.late_state IS NOT NULL
 _ENVIRONMENTS_WITH_APPROVERS: Final = (
     "SELECT name FROM environment WHERE project = ? AND json_array_length(rule, '$.approved_by')"
 )
-# Follows a chain of retries backwards from the run ?1, with one row for each link of the chain. If C retries B, and B
-# retries A, the rows for C are "C retries B" and "B retries A". In the row "C retries B":
-# - `id` and `title` are those of B, the retried run (`earlier`);
-# - `earlier_owners` lists the starters that C inherited from B, and `created_at` is when C was created (`run`).
-# A rollback gets no rows, because it inherits no starters. Only the last ten or so links are followed. In SQLite,
-# CROSS JOIN is a plain join that fixes the order of the tables.
-_RETRIED: Final = """
-WITH RECURSIVE chain (id, depth) AS (
-  SELECT ?1, 0 UNION ALL SELECT retry_of, depth + 1 FROM chain JOIN run USING (id) WHERE depth < 10)
-SELECT earlier.id, earlier.name || '#' || earlier.number AS title, run.earlier_owners, run.created_at
-FROM chain CROSS JOIN run USING (id) CROSS JOIN run AS earlier ON earlier.id = run.retry_of
-WHERE run.earlier_owners IS NOT NULL AND NOT EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND is_rollback)
-ORDER BY depth
-"""
-# Selects those users of a JSON list who linked an account at or after the given time.
-_LINKED_SINCE: Final = "SELECT user FROM linked_account WHERE user IN (SELECT value FROM json_each(?)) AND at >= ?"
 _LINKED_LOGINS: Final = "SELECT login, user FROM linked_account WHERE user IN (SELECT value FROM json_each(?))"
 _OVERDUE: Final = """
 SELECT run_id, position FROM approval WHERE state = 'waiting' AND until <= ? ORDER BY until, run_id, position LIMIT ?
 """
+
+# --- looking approvals up ---
 
 
 async def waiting(
@@ -156,6 +139,11 @@ async def approval(snapshot: Snapshot, run_id: str, position: int) -> Row | None
 async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, Row]:
     """Return the approvals that were requested in a run, keyed by task position."""
     return {row["position"]: row for row in await snapshot.rows(_OF_RUN, (run_id,))}
+
+
+async def overdue(snapshot: Snapshot, now: int, count: int) -> tuple[tuple[str, int], ...]:
+    """Return the run id and position of tasks whose approval has timed out."""
+    return tuple((run_id, position) for run_id, position in await snapshot.rows(_OVERDUE, (now, count)))
 
 
 @reads_details
@@ -199,9 +187,12 @@ async def change_since_request(snapshot: Snapshot, run_id: str, task: str) -> st
     return secret_versions.change_in(await snapshot.rows(secret_versions.CHANGED, (run_id, task)))
 
 
-async def overdue(snapshot: Snapshot, now: int, count: int) -> tuple[tuple[str, int], ...]:
-    """Return the run id and position of tasks whose approval has timed out."""
-    return tuple((run_id, position) for run_id, position in await snapshot.rows(_OVERDUE, (now, count)))
+# --- who may approve ---
+
+
+async def named_approvers(snapshot: Snapshot, run_id: str) -> list[str]:
+    """Return the entries of `approve.by` in the tasks of a run that have not started."""
+    return [row[0] for row in await snapshot.rows(_NAMED_APPROVERS, (run_id,))]
 
 
 async def demands(
@@ -226,81 +217,20 @@ async def demands_of(snapshot: Snapshot, row: Row) -> dict[str, tuple[str, ...]]
     return of_secrets | environment_demand_in(await snapshot.rows(ENVIRONMENT_DEMAND, task_id))
 
 
+async def guarded_environments(snapshot: Snapshot, project: str) -> set[str]:
+    """Return the names of a project's environments that have approvers."""
+    return {name for (name,) in await snapshot.rows(_ENVIRONMENTS_WITH_APPROVERS, (project,))}
+
+
 async def pool(snapshot: Snapshot, project: str, named: Iterable[str]) -> ApproverPool:
     """Return the users who have a role in a project or are `named`."""
     rows = await snapshot.rows(approver_pools.USERS, (project, json.dumps(list(named)), now_ms()))
     return ApproverPool(project=project, users=approver_pools.approvers_in(rows), has_people=await has_people(snapshot))
 
 
-async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approval]:
-    """Convert approvals of one project to their JSON form. Those that wait also say who can give them.
-
-    That part is not stored, because it changes with users, roles and rules.
-    """
-    open_approvals = {
-        index: await _open_approval(snapshot, row)
-        for index, row in enumerate(rows)
-        if row["state"] == ApprovalState.WAITING
-    }
-    views = [approval_view(row) for row in rows]
-    if not open_approvals:
-        return views
-    named: set[str] = set()
-    for one in open_approvals.values():
-        named.update(one.terms.by, *one.demands.values())
-    users = await pool(snapshot, rows[0]["project"], named)
-    for index, one in open_approvals.items():
-        # The column `takes_two` is true only in a strict project, where nobody counts as cleared.
-        always_takes_two = bool(rows[index]["takes_two"])
-        cleared = frozenset[str]() if always_takes_two else await _cleared_users(snapshot, one, users)
-        explanation = explain_approval(users, replace(one, cleared=cleared))
-        views[index]["shortage"] = users.shortage_for(one.terms, one.demands, takes_two=always_takes_two)
-        views[index]["explanation"] = {
-            "who": explanation.who,
-            "why": explanation.why,
-            "remedies": [{"hint": remedy.hint, "remedy": remedy.as_json()} for remedy in explanation.remedies],
-        }
-    return views
-
-
-async def _open_approval(snapshot: Snapshot, row: Row) -> OpenApproval:
-    # The reason of a waiting task may have these fields: `approvals`, the number that it needs; `forge`, the URL of the
-    # Git provider; and the parallel lists `logins` and `account_ids`, the starters' accounts that belong to no user.
-    fields = Reason.load(row["reason"]).fields
-    accounts = zip(fields.get("logins", ()), fields.get("account_ids", ()), strict=True)
-    terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
-    return OpenApproval(
-        terms=terms,
-        retried=() if terms.is_of_fork else await _retried_runs(snapshot, row, terms),
-        demands=await demands_of(snapshot, row),
-        repository=row["of_repository"] or "",
-        # Broader than the column: also true if two must approve, but a cleared user could do so alone.
-        takes_two=bool(row["takes_two"]) or fields.get("approvals") == 2,
-        first_approver=row["first_approver"],
-        unknown_starter=displayed(row["unknown_starter"]),
-        forge_url=fields.get("forge", ""),
-        unlinked=tuple(ForgeAccount(login=login, id=account_id) for login, account_id in accounts),
-    )
-
-
-async def _retried_runs(snapshot: Snapshot, row: Row, terms: ApprovalTerms) -> tuple[RetriedRun, ...]:
-    """Return the runs whose retries led to the run of an approval, latest first.
-
-    They are used to suggest a remedy. If Ada may not approve only because she retried a run, Bob can retry that run
-    again. Each run therefore comes with the users who might count as starters of such a new retry:
-
-    - the starters that its last retry inherited;
-    - the users who had a debug shell;
-    - the starters who have linked a Git provider account since that retry.
-    """
-    debug_mark = mark_in(row["debugged"])
-    debuggers = debug_mark.by if debug_mark else ()
-    runs = []
-    for one in await snapshot.rows(_RETRIED, (row["run_id"],)):
-        linked = await snapshot.rows(_LINKED_SINCE, (json.dumps(terms.starters), one["created_at"]))
-        starters = (*json.loads(one["earlier_owners"]), *debuggers, *(name for (name,) in linked))
-        runs.append(RetriedRun(id=one["id"], title=one["title"], starters=starters))
-    return tuple(runs)
+async def has_people(snapshot: Snapshot) -> bool:
+    """Return whether the cluster has a human user, as opposed to only service accounts."""
+    return bool(await snapshot.value(HAS_PEOPLE))
 
 
 async def users_by_login(snapshot: Snapshot, names: Iterable[str]) -> dict[str, str]:
@@ -308,40 +238,7 @@ async def users_by_login(snapshot: Snapshot, names: Iterable[str]) -> dict[str, 
     return {login: user for login, user in await snapshot.rows(_LINKED_LOGINS, (json.dumps(list(names)),)) if login}
 
 
-async def _cleared_users(snapshot: Snapshot, asked: OpenApproval, users: ApproverPool) -> frozenset[str]:
-    """Return the users who cannot own any of the unlinked Git provider accounts that caused an approval's run.
-
-    A user is cleared of an account by having a different account linked at the same provider.
-    """
-    names = [one.name for one in users.users] if asked.unlinked else []
-    for account in asked.unlinked:  # each account narrows `names` further
-        provider_address = place_of(asked.forge_url)
-        values = (provider_address, account.id, account.login.lower(), json.dumps(names))
-        # `WITH_OTHER_ACCOUNT` selects those of `names` who have linked an account there, but not this one.
-        names = [name for (name,) in await snapshot.rows(WITH_OTHER_ACCOUNT, values)]
-    return frozenset(names)
-
-
-async def shortages(snapshot: Snapshot, rows: Iterable[Row]) -> dict[tuple[str, int], str]:
-    """Explain which of a project's pending approvals too few users can give, keyed by run id and task position."""
-    pending = [row for row in rows if row["state"] == ApprovalState.WAITING]
-    views = await approval_views(snapshot, pending)
-    return {(row["run_id"], row["position"]): view["shortage"] for row, view in zip(pending, views, strict=True)}
-
-
-async def named_approvers(snapshot: Snapshot, run_id: str) -> list[str]:
-    """Return the entries of `approve.by` in the tasks of a run that have not started."""
-    return [row[0] for row in await snapshot.rows(_NAMED_APPROVERS, (run_id,))]
-
-
-async def guarded_environments(snapshot: Snapshot, project: str) -> set[str]:
-    """Return the names of a project's environments that have approvers."""
-    return {name for (name,) in await snapshot.rows(_ENVIRONMENTS_WITH_APPROVERS, (project,))}
-
-
-async def has_people(snapshot: Snapshot) -> bool:
-    """Return whether the cluster has a human user, as opposed to only service accounts."""
-    return bool(await snapshot.value(HAS_PEOPLE))
+# --- approvals as the API shows them ---
 
 
 def approval_view(row: Row, shortage: str = "") -> Approval:
@@ -367,6 +264,81 @@ def approval_view(row: Row, shortage: str = "") -> Approval:
     }
 
 
+async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approval]:
+    """Convert approvals of one project to their JSON form. Those that wait also say who can give them.
+
+    That part is not stored, because it changes with users, roles and rules.
+    """
+    open_approvals = {
+        index: await _open_approval(snapshot, row)
+        for index, row in enumerate(rows)
+        if row["state"] == ApprovalState.WAITING
+    }
+    views = [approval_view(row) for row in rows]
+    if not open_approvals:
+        return views
+    named: set[str] = set()
+    for open_approval in open_approvals.values():
+        named.update(open_approval.terms.by, *open_approval.demands.values())
+    users = await pool(snapshot, rows[0]["project"], named)
+    for index, open_approval in open_approvals.items():
+        await _add_explanation(
+            snapshot, views[index], open_approval, users, always_takes_two=bool(rows[index]["takes_two"])
+        )
+    return views
+
+
+async def shortages(snapshot: Snapshot, rows: Iterable[Row]) -> dict[tuple[str, int], str]:
+    """Explain which of a project's pending approvals too few users can give, keyed by run id and task position."""
+    pending = [row for row in rows if row["state"] == ApprovalState.WAITING]
+    views = await approval_views(snapshot, pending)
+    return {(row["run_id"], row["position"]): view["shortage"] for row, view in zip(pending, views, strict=True)}
+
+
 def with_shortage(reason: str, approval: Approval | None) -> str:
     """Return a task's displayed `reason`, followed by the remedy if nobody can approve the task."""
     return "; ".join(filter(None, (reason, approval["shortage"] if approval else "")))
+
+
+async def _open_approval(snapshot: Snapshot, row: Row) -> OpenApproval:
+    """Load what is needed to explain who can give a waiting approval.
+
+    Some of it comes from the task's `reason`, the stored explanation of its state, which may have these fields:
+
+    - `approvals`: how many users must approve.
+    - `forge`: the URL of the Git provider.
+    - `logins` and `account_ids`: parallel lists of the starters' accounts that belong to no user.
+    """
+    fields = Reason.load(row["reason"]).fields
+    accounts = zip(fields.get("logins", ()), fields.get("account_ids", ()), strict=True)
+    terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
+    return OpenApproval(
+        terms=terms,
+        retried=() if terms.is_of_fork else await run_starters.retried_runs(snapshot, row, terms),
+        demands=await demands_of(snapshot, row),
+        repository=row["of_repository"] or "",
+        # Broader than the column: also true if two must approve, but a cleared user could do so alone.
+        takes_two=bool(row["takes_two"]) or fields.get("approvals") == 2,
+        first_approver=row["first_approver"],
+        unknown_starter=displayed(row["unknown_starter"]),
+        forge_url=fields.get("forge", ""),
+        unlinked=tuple(ForgeAccount(login=login, id=account_id) for login, account_id in accounts),
+    )
+
+
+async def _add_explanation(
+    snapshot: Snapshot, view: Approval, open_approval: OpenApproval, users: ApproverPool, *, always_takes_two: bool
+) -> None:
+    """Add to the `view` of a waiting approval who can give it, and whether too few users can.
+
+    If a starter is unknown, a user who is cleared of being that starter may approve alone. A strict project allows no
+    such exception (`always_takes_two`).
+    """
+    cleared = frozenset[str]() if always_takes_two else await run_starters.cleared_users(snapshot, open_approval, users)
+    explanation = explain_approval(users, replace(open_approval, cleared=cleared))
+    view["shortage"] = users.shortage_for(open_approval.terms, open_approval.demands, takes_two=always_takes_two)
+    view["explanation"] = {
+        "who": explanation.who,
+        "why": explanation.why,
+        "remedies": [{"hint": remedy.hint, "remedy": remedy.as_json()} for remedy in explanation.remedies],
+    }

@@ -1,12 +1,14 @@
 """Tracks a log reader's position, so that it can resume after a disconnect and discard what it already received.
 
 The three classes share an interface. The reader sends `parameters()` with each request, calls `begin` on each new
-connection, passes what it receives through `fresh`, and stops once `is_done`. An `origin` is the key of one log stream.
+connection, passes what it receives through `fresh`, and stops once `is_done`. A log stream is one step's stdout or
+stderr.
 """
 
 from __future__ import annotations
 
 import base64
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -31,13 +33,13 @@ class PiecePosition:
     is_done = False
 
     def __init__(self, start: int = 0, *, is_by_time: bool = False) -> None:
-        self._next = start
+        self._next_chunk = start
         self._is_by_time = is_by_time
-        self._received: dict[object, tuple[int, int]] = {}  # per stream: the latest chunk's number and end offset
+        self._latest_by_stream: dict[object, tuple[int, int]] = {}  # a chunk's number and end offset
 
     def parameters(self) -> dict[str, str]:
         """Return the query parameters that make the next log request resume at the right chunk."""
-        return {"offset": str(self._next)}
+        return {"offset": str(self._next_chunk)}
 
     def begin(self) -> None:
         """Do nothing when the log reader reconnects.
@@ -55,20 +57,20 @@ class PiecePosition:
         start = int(piece["offset"])
         is_gap = piece.get("kind") == "gap"
         end = start if is_gap else start + len(bytes_of(piece))
-        origin = _origin(piece)
-        last = self._received.get(origin)
+        stream_key = _stream_key(piece)
+        last = self._latest_by_stream.get(stream_key)
         # Nothing is new in an earlier chunk, or in a part of the latest chunk that ends within what was received.
         if last is not None and (number, end) <= last:
             return None
-        self._received[origin] = number, end
+        self._latest_by_stream[stream_key] = number, end
         if not self._is_by_time:
-            self._next = max(self._next, number)
+            self._next_chunk = max(self._next_chunk, number)
         if last is None:
             return dict(piece)
         last_number, last_end = last
         if number > last_number or start >= last_end:
             return dict(piece)
-        return _without(piece, last_end - start)
+        return _without_prefix(piece, last_end - start)
 
 
 class LinePosition:
@@ -84,56 +86,39 @@ class LinePosition:
     The master sends four kinds of JSON objects:
 
     - A complete line.
-    - A "cut" line (`is_cut`): a part of a long line, which continues in the next object.
-    - An "open" line (`is_open`): text that has no newline yet.
-    - A gap: a marker for lost output.
+    - A cut line (`is_cut`): a part of a long line, which continues in the next object.
+    - An open line (`is_open`): text that has no newline yet.
+    - A gap: a marker for lost output. It ends the open line of its stream, so later text is a separate line.
 
-    Only the number of a complete line is final. In other lines, new text is therefore found by counting the characters
-    received since the stream's last complete line.
-
+    Only the number of a complete line is final. In other lines, new text is therefore found by counting characters.
     For example, the client receives the open line "Down", and is disconnected. The new connection sends "Downloading"
     for that line. Four of its characters were received before, so `fresh` returns only "loading".
-
-    A gap "breaks off" the open line of its stream: later text is a separate line.
-
-    Search responses have no gap markers, so gaps are inferred. The master sends an open line in only two places: before
-    a gap, and at the end of a response. If a complete or cut line follows, the open line was not at the end, so it was
-    before a gap.
     """
 
     def __init__(self, offset: int = 0, limit: int | None = None, *, come_again: bool = False) -> None:
-        self._next = offset  # the line at which the next request starts
-        self._left = limit  # the limit minus the complete lines received, or None without a limit
-        # The number of open lines that a gap broke off. They count for `is_done`, but not for the limit in requests.
-        self._lines_ended_by_gaps = 0
-        self._comes_again = come_again
-
-        # What all connections together have delivered.
-        self._ended: dict[object, int] = {}  # per stream: the number of the last complete line
-        self._received: dict[object, _Received] = {}  # per stream: characters received since that line
-        self._gaps: set[object] = set()  # the stream and number of each gap received
-        self._broken_off: set[object] = set()  # streams with a gap since their last complete line
-
-        # What the current connection has delivered. `begin` resets these two.
-        self._sent_on_connection: dict[object, int] = {}  # per stream: characters since the last complete line
-        self._opened: set[object] = set()  # streams whose latest data is an open line
+        self._next_line = offset  # where the next request starts
+        self._lines_left = limit  # the limit minus the complete lines received, or None without a limit
+        self._lines_ended_by_gaps = 0  # these count for `is_done`, but not for the limit in requests
+        self._restarts_on_reconnect = come_again
+        self._streams: defaultdict[object, _StreamProgress] = defaultdict(_StreamProgress)
+        self._streams_with_open_line: set[_StreamProgress] = set()  # on the current connection
+        self._streams_with_gap: set[_StreamProgress] = set()  # their character counts may include text before a gap
 
     @property
     def is_done(self) -> bool:
         """Return whether the client has received as many log lines as it asked for, so that reading can stop."""
-        return self._left is not None and self._left <= self._lines_ended_by_gaps
+        return self._lines_left is not None and self._lines_left <= self._lines_ended_by_gaps
 
     def parameters(self) -> dict[str, str]:
         """Return the query parameters that make the next log request resume at the right line."""
-        asked = {"by": "line", "offset": str(self._next)}
-        return asked if self._left is None else asked | {"limit": str(self._left)}
+        query = {"by": "line", "offset": str(self._next_line)}
+        return query if self._lines_left is None else query | {"limit": str(self._lines_left)}
 
     def begin(self) -> None:
-        """Reset the line counters after a reconnect, because the master sends a partly received log line again from its
-        start.
-        """
-        self._sent_on_connection.clear()
-        self._opened.clear()
+        """Prepare for a new connection, on which the master sends each unfinished line again from its start."""
+        for stream in self._streams.values():
+            stream.chars_on_connection = 0
+        self._streams_with_open_line.clear()
 
     def fresh(self, line: Mapping[str, Any]) -> dict[str, Any] | None:
         """Return the part of a log line that the client has not received before, or None if nothing is new.
@@ -141,112 +126,72 @@ class LinePosition:
         The master can repeat data after a reconnect. `line` may also be a marker for missing output, and repeated
         markers are dropped as well.
         """
-        origin = _origin(line)
+        stream = self._streams[_stream_key(line)]
         if line.get("kind") == "gap":
-            return self._fresh_gap(origin, line)
-        return self._fresh_text(origin, line)
+            return self._fresh_gap(stream, line)
+        return self._fresh_text(stream, line)
 
-    def _fresh_text(self, origin: object, line: Mapping[str, Any]) -> dict[str, Any] | None:
+    def _fresh_text(self, stream: _StreamProgress, line: Mapping[str, Any]) -> dict[str, Any] | None:
         number = int(line["line"])
         text = str(line["text"])
-        if number <= self._ended.get(origin, _BEFORE_FIRST_LINE):  # the line was already received in full
+        if number <= stream.last_complete_line:
             return None
-        counts_from_end = self._next < 0
-        if counts_from_end and not self._comes_again:
+        counts_from_end = self._next_line < 0
+        if counts_from_end and not self._restarts_on_reconnect:
             # Replace the negative offset with a line number, so that later requests start at the same line.
-            self._next = number
+            self._next_line = number
         is_open = bool(line.get("is_open"))
         if not is_open:
-            self._break_off_open_lines()
-        new_chars = self._count_new_chars(origin, text)
-        # An open line that repeats only a part of the received text is not the stream's latest data.
-        if is_open and self._has_caught_up(origin):
-            self._opened.add(origin)
-        is_complete = not is_open and not line.get("is_cut")  # a cut line continues in the next object
+            self._infer_gaps()
+        new_chars = stream.receive(len(text))
+        if is_open and stream.has_caught_up:
+            self._streams_with_open_line.add(stream)
+        is_complete = not is_open and not line.get("is_cut")
         if is_complete:
-            self._end(origin, number)
+            self._complete_line(stream, number)
         elif not new_chars:
             return None
         return dict(line) | {"text": text[len(text) - new_chars :]}
 
-    def _break_off_open_lines(self) -> None:
-        """End all open lines, on the assumption that output was lost after them. The class docstring explains why."""
-        for origin in self._opened:
-            self._break_off(origin)
-        self._opened.clear()
-
-    def _count_new_chars(self, origin: object, text: str) -> int:
-        """Record `text` as received, and return how many characters at its end are new.
-
-        Text is new only where this connection has sent more of the line than any earlier connection did.
-        """
-        received = self._received.setdefault(origin, _Received())
-        sent_chars = self._sent_on_connection.get(origin, 0) + len(text)
-        self._sent_on_connection[origin] = sent_chars
-        new_chars = max(0, sent_chars - received.all)
-        received.all += new_chars
-        received.behind_gap += new_chars
-        return new_chars
-
-    def _has_caught_up(self, origin: object) -> bool:
-        """Return whether this connection has repeated all of a stream's unfinished line that earlier ones had sent."""
-        return self._sent_on_connection[origin] == self._received[origin].all
-
-    def _fresh_gap(self, origin: object, gap: Mapping[str, Any]) -> dict[str, Any] | None:
-        name = (origin, gap["number"])
-        if name in self._gaps:
+    def _fresh_gap(self, stream: _StreamProgress, gap: Mapping[str, Any]) -> dict[str, Any] | None:
+        if gap["number"] in stream.gap_numbers:
             return None
-        self._gaps.add(name)
-        self._opened.discard(origin)
-        self._break_off(origin)
+        stream.gap_numbers.add(gap["number"])
+        self._streams_with_open_line.discard(stream)
+        self._record_gap(stream)
         return dict(gap)
 
-    def _break_off(self, origin: object) -> None:
-        """End the unfinished last line of a log stream, because the output that followed that line was lost.
+    def _infer_gaps(self) -> None:
+        """Record a gap after each open line so far, because a complete or cut line has followed it.
 
-        `origin` identifies the stream, such as one step's stdout. Any later text counts as a new line.
+        The master sends an open line only before a gap, or at the end of a response. Search responses have no gap
+        markers, so this is the only sign of a gap in them.
         """
-        self._broken_off.add(origin)
-        received = self._received.setdefault(origin, _Received())
-        has_open_line = received.behind_gap > 0
-        if has_open_line and not self._comes_again:  # if all lines come again, only the master applies the limit
+        for stream in self._streams_with_open_line:
+            self._record_gap(stream)
+        self._streams_with_open_line.clear()
+
+    def _record_gap(self, stream: _StreamProgress) -> None:
+        """End the unfinished line of `stream`, if it has one, because the output that followed was lost."""
+        self._streams_with_gap.add(stream)
+        has_unfinished_line = stream.chars_after_gap > 0
+        if has_unfinished_line and not self._restarts_on_reconnect:  # otherwise only the master applies the limit
             self._lines_ended_by_gaps += 1
-        received.behind_gap = 0
+        stream.chars_after_gap = 0
 
-    def _end(self, origin: object, number: int) -> None:
-        """Record that the line `number` of a stream is complete, and let the next request start after it."""
-        self._ended[origin] = number
-        del self._received[origin], self._sent_on_connection[origin]
-        self._broken_off.discard(origin)
-        if self._comes_again:
+    def _complete_line(self, stream: _StreamProgress, number: int) -> None:
+        """Record that the line `number` is complete, and let the next request start after it."""
+        stream.complete_line(number)
+        self._streams_with_gap.discard(stream)
+        if self._restarts_on_reconnect:
             return
-        self._left = None if self._left is None else self._left - 1
-        self._next = max(self._next, number + 1)
-        self._forget_text_before_gaps()
-
-    def _forget_text_before_gaps(self) -> None:
-        """Stop counting the text that came before a gap, because requests from the new offset do not repeat it.
-
-        For example, a stream has sent "abc", a gap, and the open line "de". Its count then drops from 5 to 2.
-        """
-        for other in self._broken_off:
-            received = self._received[other]
-            before_gap = received.all - received.behind_gap
-            received.all = received.behind_gap
-            self._sent_on_connection[other] = max(0, self._sent_on_connection.get(other, 0) - before_gap)
-        self._broken_off.clear()
-
-
-class _Received:
-    """Counts the characters of an unfinished log line that a client has received, to skip them if they repeat.
-
-    The master sends such characters again after a reconnect. `all` is the count since the end of the last complete
-    line, and `behind_gap` counts only those after the latest gap. After "abc", a gap and "de", they are 5 and 2.
-    """
-
-    def __init__(self) -> None:
-        self.all = 0
-        self.behind_gap = 0
+        if self._lines_left is not None:
+            self._lines_left -= 1
+        self._next_line = max(self._next_line, number + 1)
+        # A request from the new offset does not repeat the lines that gaps have ended.
+        for other in self._streams_with_gap:
+            other.forget_text_before_gap()
+        self._streams_with_gap.clear()
 
 
 class BytePosition:
@@ -263,24 +208,24 @@ class BytePosition:
     def __init__(
         self, by: str = "byte", offset: int = 0, *, lines_max: int | None = None, must_repeat: bool = False
     ) -> None:
-        self._by = by
+        self._unit = by
         self._offset = offset
         self._lines_max = lines_max
-        self._left = lines_max  # the limit minus the complete lines received, or None without a limit
+        self._lines_left = lines_max  # the limit minus the complete lines received, or None without a limit
         self._must_repeat = must_repeat or by == "piece"  # raw bytes do not show where a chunk ends
-        self._received = 0  # bytes received after `offset`
-        self._drop = 0  # bytes to drop because they were received before
+        self._bytes_after_offset = 0  # received bytes that a request from `_offset` would repeat
+        self._bytes_to_drop = 0  # how many of those the current connection has yet to repeat
 
     @property
     def is_done(self) -> bool:
         """Return whether the client has received as many log lines as it asked for, so that reading can stop."""
-        return self._left is not None and self._left <= 0
+        return self._lines_left is not None and self._lines_left <= 0
 
     def parameters(self) -> dict[str, str]:
         """Return the query parameters that make the next request for raw log bytes resume at this position."""
-        asked = {"by": self._by, "offset": str(self._offset)}
-        limit = self._lines_max if self._must_repeat else self._left
-        return asked if limit is None else asked | {"limit": str(limit)}
+        query = {"by": self._unit, "offset": str(self._offset)}
+        limit = self._lines_max if self._must_repeat else self._lines_left
+        return query if limit is None else query | {"limit": str(limit)}
 
     def begin(self) -> None:
         """Prepare to skip the log bytes that the master will repeat on a new connection.
@@ -288,30 +233,30 @@ class BytePosition:
         After a reconnect, the master sends the log from the starting offset again. `fresh` then drops the bytes that
         the client already has.
         """
-        self._drop = self._received
+        self._bytes_to_drop = self._bytes_after_offset
 
     def fresh(self, data: bytes) -> bytes:
         """Drop the leading bytes of `data` that a reconnect has repeated, and return the rest.
 
         The reading position advances past the returned bytes.
         """
-        if self._drop:
-            dropped = min(self._drop, len(data))
-            self._drop -= dropped
+        if self._bytes_to_drop:
+            dropped = min(self._bytes_to_drop, len(data))
+            self._bytes_to_drop -= dropped
             data = data[dropped:]
         # Count newlines only if the offset is in lines, so that complete lines need not be requested again.
-        newlines = data.count(b"\n") if self._by == "line" else 0
-        self._left = None if self._left is None else self._left - newlines
+        newlines = data.count(b"\n") if self._unit == "line" else 0
+        self._lines_left = None if self._lines_left is None else self._lines_left - newlines
         if self._must_repeat:  # the offset never moves
-            self._received += len(data)
-        elif self._by == "byte":
+            self._bytes_after_offset += len(data)
+        elif self._unit == "byte":
             self._offset += len(data)
         elif newlines:
             self._offset += newlines
             _, _, unfinished_line = data.rpartition(b"\n")
-            self._received = len(unfinished_line)
+            self._bytes_after_offset = len(unfinished_line)
         else:  # the current line continues
-            self._received += len(data)
+            self._bytes_after_offset += len(data)
         return data
 
 
@@ -322,12 +267,49 @@ def bytes_of(piece: Mapping[str, Any]) -> bytes:
     return str(piece["text"]).encode("utf-8", "replace")
 
 
-def _origin(value: Mapping[str, Any]) -> object:
+class _StreamProgress:
+    """What a `LinePosition` has received of one log stream.
+
+    The character counts start after the last complete line. After "abc", a gap and "de", `chars` is 5 and
+    `chars_after_gap` is 2.
+    """
+
+    def __init__(self) -> None:
+        self.last_complete_line = _BEFORE_FIRST_LINE
+        self.gap_numbers: set[object] = set()
+        self.chars = 0  # the most that any connection has sent
+        self.chars_after_gap = 0  # the part of `chars` that follows the latest gap, or all of it without a gap
+        self.chars_on_connection = 0  # what the current connection has sent
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Return whether the current connection has repeated all the text that earlier ones had sent."""
+        return self.chars_on_connection == self.chars
+
+    def receive(self, length: int) -> int:
+        """Count a text of `length` characters, and return how many at its end no earlier connection has sent."""
+        self.chars_on_connection += length
+        new_chars = max(0, self.chars_on_connection - self.chars)
+        self.chars += new_chars
+        self.chars_after_gap += new_chars
+        return new_chars
+
+    def complete_line(self, number: int) -> None:
+        self.last_complete_line = number
+        self.chars = self.chars_after_gap = self.chars_on_connection = 0
+
+    def forget_text_before_gap(self) -> None:
+        chars_before_gap = self.chars - self.chars_after_gap
+        self.chars = self.chars_after_gap
+        self.chars_on_connection = max(0, self.chars_on_connection - chars_before_gap)
+
+
+def _stream_key(value: Mapping[str, Any]) -> object:
     """Return a key for the log stream that a chunk, line or gap belongs to."""
     return value.get("run"), value["task"], value["attempt"], value["step"], value["stream"]
 
 
-def _without(piece: Mapping[str, Any], count: int) -> dict[str, Any]:
+def _without_prefix(piece: Mapping[str, Any], count: int) -> dict[str, Any]:
     """Return a copy of a log chunk without its first `count` bytes."""
     rest = bytes_of(piece)[count:]
     bare = {key: value for key, value in piece.items() if key not in _CONTENT_KEYS}

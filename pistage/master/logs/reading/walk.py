@@ -1,15 +1,11 @@
-"""Iterates over the chunks of a run's logs, starting at a given position.
+"""Reads a run's logs as a pipeline of generators, each of which yields batches of chunks (`OutputPiece`).
 
-Further generators sort the chunks by time, split large ones, apply limits, and load their data. A chunk is an
-`OutputPiece`. The logs can span several runs, and a `source` is the position of a run in `StreamSelection.sources`.
-The sources are the requested run, and the earlier runs whose task results it reuses. Only the requested run can be
-"growing", which means that more of the selected output may arrive.
+`RecordWalk.batches` starts the pipeline: it walks the log index, which has one record for each stored chunk. The stages
+`sorted_by_time`, `limit_batches` and `split_large` rearrange the chunks. Only the last, `with_data`, reads their bytes.
 
-An `OutputPosition` points `skip` bytes into the record number `record` of a source. Its `lines` counts the newlines
-before that record, and its `inner` those in the skipped bytes.
-
-Each run has a log index with one record for each stored chunk. A barrier is a record that only marks the start of a
-leader's term, and has no output.
+The logs can span several runs: the requested run, and the earlier runs whose task results it reuses. A `source` is the
+position of one of them in `StreamSelection.sources`. Only the requested run can be growing, which means that more of
+the selected output may arrive.
 """
 
 from __future__ import annotations
@@ -140,7 +136,7 @@ class RecordWalk(Mutable, kw_only=False):
             dropped = await self.live.dropped(self.selection, source)
             if notices := _gap_pieces(source, dropped, lines, numbered_from=0, first_wanted=first_record):
                 yield notices
-            async with aclosing(self._records(source, first_record)) as pages:
+            async with aclosing(self._record_pages(source, first_record)) as pages:
                 async for number, records in pages:
                     await self._update_attempts(source, records)
                     batch, lines = self._select(source, number, records, lines, position)
@@ -162,31 +158,31 @@ class RecordWalk(Mutable, kw_only=False):
         if any(record.attempt_id not in known and not record.is_barrier for record in records):
             await self.live.update_attempts(self.selection)
 
-    def _records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
-        """Return the pages of a run's index from record `at` on, each with the number of its first record."""
+    def _record_pages(self, source: int, number: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+        """Return the pages of a run's index from record `number` on, each with the number of its first record."""
         if self.is_followed and self.selection.is_growing(source):
-            return self._live_records(source, at)
-        return self._stored_records(source, at)
+            return self._live_pages(source, number)
+        return self._stored_pages(source, number)
 
-    async def _stored_records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+    async def _stored_pages(self, source: int, number: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
         """Yield the pages up to a fixed end, without waiting for more."""
         run_id = self.selection.sources[source]
         # A source that was added during the walk has no entry in `ends`.
         end = self.ends[source] if source < len(self.ends) else await self.live.readable(run_id)
-        while records := await self.files.records(run_id, at, min(_RECORDS_AT_ONCE, end - at)):
-            yield at, records
-            at += len(records)
+        while records := await self.files.records(run_id, number, min(_RECORDS_AT_ONCE, end - number)):
+            yield number, records
+            number += len(records)
 
-    async def _live_records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+    async def _live_pages(self, source: int, number: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
         """Yield the pages as they arrive, until the run has finished and all its records are read."""
         run_id = self.selection.sources[source]
         is_over = False
         while True:
             news = self.live.news(run_id)
-            left = await self.live.readable(run_id) - at
-            if records := await self.files.records(run_id, at, min(_RECORDS_AT_ONCE, left)):
-                yield at, records
-                at += len(records)
+            left = await self.live.readable(run_id) - number
+            if records := await self.files.records(run_id, number, min(_RECORDS_AT_ONCE, left)):
+                yield number, records
+                number += len(records)
             elif is_over:
                 return
             else:
@@ -196,43 +192,30 @@ class RecordWalk(Mutable, kw_only=False):
                     await self.live.wait(news)
 
     def _select(
-        self, source: int, number: int, records: Sequence[FrameRecord], lines: int, start: OutputPosition
+        self, source: int, first_number: int, records: Sequence[FrameRecord], lines: int, start: OutputPosition
     ) -> tuple[PieceBatch, int]:
         """Return the log chunks that match the client's query among `records`, and the updated line count.
 
-        `records` are consecutive records of a run's log index, starting at record `number`. `lines` is the number of
+        `records` are consecutive records of a run's log index, starting at `first_number`. `lines` is the number of
         newlines in the selected streams before these records. The returned count also includes the newlines in the
         records. `start` says where in the first record to begin.
         """
         batch: PieceBatch = []
         query = self.selection.query
-        is_timed = query.is_timed and not self.has_all_times
+        filters_by_time = query.is_timed and not self.has_all_times
         skipped_bytes = start.skip
-        skipped_lines = start.inner
-        for here, record in enumerate(records, number):
+        skipped_lines = start.inner  # the newlines in the skipped bytes
+        for number, record in enumerate(records, first_number):
+            # A barrier only marks the start of a leader's term, and has no output.
             if not record.is_barrier and self.selection.includes(source, record.key):
-                if not is_timed or query.includes_time(record.at):
-                    kept = max(0, record.kept - skipped_bytes)
+                if not filters_by_time or query.includes_time(record.at):
+                    size = max(0, record.kept - skipped_bytes)
                     lines_before = lines + skipped_lines
-                    piece = OutputPiece(source, here, record, lines_before, skipped_bytes, kept, missing_of(record))
+                    piece = OutputPiece(source, number, record, lines_before, skipped_bytes, size, missing_of(record))
                     batch.append(piece)
                 lines += record.lines
             skipped_bytes = skipped_lines = 0  # only the first record is cut
         return batch, lines
-
-
-def _gap_pieces(
-    source: int, gaps: Sequence[tuple[FrameRecord, MissingOutput]], lines: int, *, numbered_from: int, first_wanted: int
-) -> PieceBatch:
-    """Convert notices of missing output to numbered chunks without data.
-
-    Chunks with a number below `first_wanted` are left out, because the reader starts after them.
-    """
-    return [
-        OutputPiece(source, number, record, lines, missing=missing)
-        for number, (record, missing) in enumerate(gaps, numbered_from)
-        if number >= first_wanted
-    ]
 
 
 async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[PieceBatch, None]:
@@ -240,25 +223,25 @@ async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[P
 
     A chunk that is more than 65,536 positions out of order is not sorted completely.
     """
-    latest: dict[StreamKey, int] = {}
-    held: list[tuple[int, int, OutputPiece]] = []  # a heap of (time, id, chunk)
+    latest_time_by_stream: dict[StreamKey, int] = {}
+    heap: list[tuple[int, int, OutputPiece]] = []  # (time, id, chunk)
     async for batch in batches:
         ready: PieceBatch = []
         for piece in batch:
             # A clock may have been set back, but a chunk must never be sorted before an earlier one of the same stream.
             stream = piece.record.key
-            at = max(piece.record.at, latest.get(stream, 0))
-            latest[stream] = at
+            at = max(piece.record.at, latest_time_by_stream.get(stream, 0))
+            latest_time_by_stream[stream] = at
             entry = (at, piece.id, piece)
-            if len(held) < _SORTED_AT_ONCE:
-                heapq.heappush(held, entry)
+            if len(heap) < _SORTED_AT_ONCE:
+                heapq.heappush(heap, entry)
             else:
-                _, _, oldest = heapq.heappushpop(held, entry)
+                _, _, oldest = heapq.heappushpop(heap, entry)
                 ready.append(oldest)
         if ready:
             yield ready
-    while held:
-        entries = [heapq.heappop(held) for _ in range(min(len(held), _RECORDS_AT_ONCE))]
+    while heap:
+        entries = [heapq.heappop(heap) for _ in range(min(len(heap), _RECORDS_AT_ONCE))]
         yield [piece for _, _, piece in entries]
 
 
@@ -271,34 +254,27 @@ async def limit_batches(
     depending on `unit`. Lines are not counted here.
     """
     async for batch in batches:
-        kept: PieceBatch = []
+        within_limit: PieceBatch = []
         for piece in batch:
             if limit <= 0:
                 break
             if unit is OutputUnit.LINE:
-                kept.append(piece)
+                within_limit.append(piece)
             elif unit is OutputUnit.PIECE:
-                kept.append(piece)
+                within_limit.append(piece)
                 limit -= 1
             elif skip_bytes and skip_bytes >= piece.kept:
                 # Skip the whole chunk. Once nothing is left to skip, a chunk without data is kept: it may mark a gap.
                 skip_bytes -= piece.kept
             else:
                 part = _part_of(piece, skip_bytes, bytes_max=limit)
-                kept.append(part)
+                within_limit.append(part)
                 skip_bytes = 0
                 limit -= part.kept
-        if kept:
-            yield kept
+        if within_limit:
+            yield within_limit
         if limit <= 0:
             return
-
-
-def _part_of(piece: OutputPiece, skip_bytes: int, *, bytes_max: int) -> OutputPiece:
-    """Return a chunk without its first `skip_bytes` bytes, and cut to at most `bytes_max` bytes."""
-    if not skip_bytes and piece.kept <= bytes_max:
-        return piece
-    return replace(piece, skip=piece.skip + skip_bytes, kept=min(piece.kept - skip_bytes, bytes_max))
 
 
 async def split_large(batches: AsyncIterator[PieceBatch], bytes_max: int) -> AsyncGenerator[PieceBatch, None]:
@@ -321,16 +297,67 @@ async def with_data(
     async for batch in batches:
         start = 0
         while start < len(batch):
-            end = _end_of(batch, start, bytes_max)
+            end = _end_of_one_read(batch, start, bytes_max)
             directory = files.of(selection.sources[batch[start].source])
-            some = batch[start:end]
+            pieces = batch[start:end]
             # Not assigned to a variable, so that the suspended generator does not hold the data in memory for a slow
             # reader.
-            yield list(zip(some, await files.do(partial(read_pieces, directory, some)), strict=True))
+            yield list(zip(pieces, await files.do(partial(read_pieces, directory, pieces)), strict=True))
             start = end
 
 
-def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
+def read_pieces(directory: Path, pieces: PieceBatch) -> list[bytes]:
+    """Return the data of each log chunk. Contiguous chunks of a stream are fetched with a single read."""
+    data = [b""] * len(pieces)
+
+    def read_together(indexes: Sequence[int]) -> None:
+        """Fill `data` for the adjacent chunks at these `indexes` of `pieces`."""
+        first = pieces[indexes[0]]
+        last = pieces[indexes[-1]]
+        whole = read_whole(directory, first.record.key, first.place, _end_place_of(last) - first.place)
+        if len(indexes) == 1:
+            data[indexes[0]] = whole
+            return
+        for index in indexes:
+            start = pieces[index].place - first.place
+            data[index] = whole[start : start + pieces[index].kept]
+
+    unread_by_stream: dict[StreamKey, list[int]] = {}  # the indexes of adjacent chunks that are not read yet
+    for index, piece in enumerate(pieces):
+        if not piece.kept:
+            continue
+        unread = unread_by_stream.setdefault(piece.record.key, [])
+        if unread and _end_place_of(pieces[unread[-1]]) != piece.place:  # this chunk is not adjacent to them
+            read_together(unread)
+            unread.clear()
+        unread.append(index)
+    for unread in unread_by_stream.values():
+        read_together(unread)
+    return data
+
+
+def _gap_pieces(
+    source: int, gaps: Sequence[tuple[FrameRecord, MissingOutput]], lines: int, *, numbered_from: int, first_wanted: int
+) -> PieceBatch:
+    """Convert notices of missing output to numbered chunks without data.
+
+    Chunks with a number below `first_wanted` are left out, because the reader starts after them.
+    """
+    return [
+        OutputPiece(source, number, record, lines, missing=missing)
+        for number, (record, missing) in enumerate(gaps, numbered_from)
+        if number >= first_wanted
+    ]
+
+
+def _part_of(piece: OutputPiece, skip_bytes: int, *, bytes_max: int) -> OutputPiece:
+    """Return a chunk without its first `skip_bytes` bytes, and cut to at most `bytes_max` bytes."""
+    if not skip_bytes and piece.kept <= bytes_max:
+        return piece
+    return replace(piece, skip=piece.skip + skip_bytes, kept=min(piece.kept - skip_bytes, bytes_max))
+
+
+def _end_of_one_read(batch: PieceBatch, start: int, bytes_max: int) -> int:
     """Return the index after the chunks from `start` on that share a source and fit in `bytes_max`; at least one."""
     end = start
     size = 0
@@ -340,35 +367,6 @@ def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
             break
         end += 1
     return end
-
-
-def read_pieces(directory: Path, pieces: PieceBatch) -> list[bytes]:
-    """Return the data of each log chunk. Contiguous chunks of a stream are fetched with a single read."""
-    data = [b""] * len(pieces)
-    by_stream: dict[StreamKey, list[int]] = {}  # the indexes of each stream's contiguous chunks that are not read yet
-    for number, piece in enumerate(pieces):
-        if not piece.kept:
-            continue
-        contiguous = by_stream.setdefault(piece.record.key, [])
-        if contiguous and _end_place_of(pieces[contiguous[-1]]) != piece.place:  # a gap before this chunk
-            _read_contiguous(directory, pieces, contiguous, data)
-            contiguous.clear()
-        contiguous.append(number)
-    for contiguous in by_stream.values():
-        _read_contiguous(directory, pieces, contiguous, data)
-    return data
-
-
-def _read_contiguous(directory: Path, pieces: PieceBatch, contiguous: Sequence[int], data: list[bytes]) -> None:
-    """Read the adjacent chunks with the indexes `contiguous` at once, and store each at its index in `data`."""
-    first, last = pieces[contiguous[0]], pieces[contiguous[-1]]
-    whole = read_whole(directory, first.record.key, first.place, _end_place_of(last) - first.place)
-    if len(contiguous) == 1:
-        data[contiguous[0]] = whole
-        return
-    for number in contiguous:
-        start = pieces[number].place - first.place
-        data[number] = whole[start : start + pieces[number].kept]
 
 
 def _end_place_of(piece: OutputPiece) -> int:

@@ -6,10 +6,6 @@ A bundle is one stored set of files, such as an artifact or cache. It consists o
 of its root block. An upload receipt records that an agent has sent a block, and so knows its contents. The masters
 accept a new bundle from the agent only if it has receipts for all its blocks. Otherwise, an agent that learned a digest
 could claim another task's files as its own artifact, and then download them.
-
-A cache is identified by a `key` and a `files_hash`, which is normally the hash of the files that it depends on. The
-cached layers of all image builds have the key `LAYERS_KEY`. Their `files_hash` starts with that text too, which sets
-them apart from the caches of steps.
 """
 
 from __future__ import annotations
@@ -54,10 +50,8 @@ _ATTEMPTS_KEPT: Final = 1_000  # attempts whose readable blocks are cached; othe
 _DIGESTS_KEPT: Final = 250_000  # for all those attempts together; about 25 MiB
 
 
-class _Readable(Mutable, kw_only=False):
-    """The stored file sets, such as artifacts and caches, that an attempt may download, with the digests of all their
-    data blocks.
-    """
+class _ReadGrants(Mutable, kw_only=False):
+    """The bundles that one attempt may download, and the digests of all their blocks."""
 
     bundles: set[str] = field(default_factory=set)
     digests: set[bytes] = field(default_factory=set)
@@ -72,9 +66,9 @@ class AgentFileAccess:
     def __init__(self, replica: Replica, blocks: BlockStore, token: str | None) -> None:
         self._replica = replica
         self.blocks = blocks
-        self._key = (token or "").encode("utf-8", "surrogateescape")  # for the keyed hash in `layer_scope`
+        self._hmac_key = (token or "").encode("utf-8", "surrogateescape")  # for the keyed hash in `layer_scope`
         self._receipts = UploadReceipts(blocks, token)
-        self._readable: OrderedDict[str, _Readable] = OrderedDict()  # by attempt id, most recently used last
+        self._grants: OrderedDict[str, _ReadGrants] = OrderedDict()  # by attempt id, most recently used last
 
     # --- reading ------------------------------------------------------------------------------------------------
 
@@ -102,7 +96,7 @@ class AgentFileAccess:
         prefix = layers_prefix(task)
         if not secrets:
             return prefix
-        keyed_hash = hmac.digest(self._key, f"{prefix} {secrets}".encode(), "sha256").hex()
+        keyed_hash = hmac.digest(self._hmac_key, f"{prefix} {secrets}".encode(), "sha256").hex()
         return prefix + keyed_hash[:32]
 
     async def let_read(self, attempt_id: str, bundle: str) -> None:
@@ -111,42 +105,42 @@ class AgentFileAccess:
         The permission is remembered, so the download can finish even if the artifact or cache is replaced in the
         meantime.
         """
-        readable = self._readable.setdefault(attempt_id, _Readable())
-        self._readable.move_to_end(attempt_id)
-        if len(self._readable) > _ATTEMPTS_KEPT:
-            self._readable.popitem(last=False)
-        if bundle not in readable.bundles:
+        grants = self._grants.setdefault(attempt_id, _ReadGrants())
+        self._grants.move_to_end(attempt_id)
+        if len(self._grants) > _ATTEMPTS_KEPT:
+            self._grants.popitem(last=False)
+        if bundle not in grants.bundles:
             with suppress(ValueError):
                 # Allow the root block even if it is lost, so that the agent learns of the loss instead of being denied
                 # access.
-                readable.digests.add(bytes.fromhex(bundle))
-            readable.digests.update(await self._digests_in(bundle))
-            readable.bundles.add(bundle)
+                grants.digests.add(bytes.fromhex(bundle))
+            grants.digests.update(await self._digests_in(bundle))
+            grants.bundles.add(bundle)
             self._evict_oldest()
 
     def _evict_oldest(self) -> None:
         """Evict the least recently used attempts until the digests fit their limit. The newest attempt always stays."""
-        excess = sum(len(one.digests) for one in self._readable.values()) - _DIGESTS_KEPT
-        while excess > 0 and len(self._readable) > 1:
-            _, evicted = self._readable.popitem(last=False)
+        excess = sum(len(grants.digests) for grants in self._grants.values()) - _DIGESTS_KEPT
+        while excess > 0 and len(self._grants) > 1:
+            _, evicted = self._grants.popitem(last=False)
             excess -= len(evicted.digests)
 
     async def _may_read(self, agent: InvitedAgent, digest: bytes) -> bool:
-        attempts = await self._running(agent)
+        attempts = await self._attempts_of(agent)
         # Try the cached permissions first. Then load the attempts' bundles one by one, until one has the block.
         if any(self._is_readable(attempt["id"], digest) for attempt in attempts):
             return True
         for attempt in attempts:
-            for bundle in await self._bundles_of(attempt):
+            for bundle in await self._readable_bundles_of(attempt):
                 await self.let_read(attempt["id"], bundle)
                 if self._is_readable(attempt["id"], digest):
                     return True
         return False
 
     def _is_readable(self, attempt_id: str, digest: bytes) -> bool:
-        return attempt_id in self._readable and digest in self._readable[attempt_id].digests
+        return attempt_id in self._grants and digest in self._grants[attempt_id].digests
 
-    async def _bundles_of(self, attempt: Row) -> list[str]:
+    async def _readable_bundles_of(self, attempt: Row) -> list[str]:
         """Return the digests of the stored file sets that an attempt may download.
 
         These are the input files and artifacts that the attempt starts with, and the caches that its steps may restore.
@@ -163,8 +157,7 @@ class AgentFileAccess:
                 bundles.append(checkout)
             with suppress(PistageError):  # a finished attempt, or missing files, must not block other attempts
                 bundles += await _caches_of(snapshot, attempt, task)
-                named = replace(task, name=attempt["name"])  # a matrix job needs its own name, not that of its matrix
-                bundles += [one.bundle for one in await file_queries.files_at_start(snapshot, attempt["run_id"], named)]
+                bundles += [files.bundle for files in await _files_at_start(snapshot, attempt, task)]
         return bundles
 
     async def files_of(self, agent_id: str, attempt_id: str) -> tuple[StoredFiles, ...]:
@@ -175,8 +168,7 @@ class AgentFileAccess:
         async with self._replica.reader.single() as snapshot:
             for row in await attempt_queries.held_by(snapshot, agent_id):
                 if row["id"] == attempt_id:
-                    named = replace(task, name=row["name"])  # a matrix job needs its own name, not that of its matrix
-                    return await file_queries.files_at_start(snapshot, row["run_id"], named)
+                    return await _files_at_start(snapshot, row, task)
         return ()
 
     async def has_reusable_artifacts(self, attempt_id: str) -> bool:
@@ -194,7 +186,7 @@ class AgentFileAccess:
                 raise PistageError(Code.FORBIDDEN, "no task that runs on this agent stores files")
 
     async def _is_storing(self, agent: InvitedAgent) -> bool:
-        for attempt in await self._running(agent):
+        for attempt in await self._attempts_of(agent):
             task = await self._task_of(attempt["id"])
             if not task:
                 continue
@@ -216,21 +208,32 @@ class AgentFileAccess:
         A block that only other agents have uploaded is reported as missing too. The result therefore does not reveal
         what others have stored.
         """
-        sent = await self._receipts.issued(agent.credential, digests)
-        # An image build stores all its layers, including those that it restored from the cache. It may download those
-        # blocks anyway, so it gets receipts for them without uploading them.
-        for attempt in await self._running(agent):
-            readable = {digest for digest in digests if digest not in sent and self._is_readable(attempt["id"], digest)}
-            if not readable:
-                continue
-            task = await self._task_of(attempt["id"])
-            if task is not None and task.has_build:
-                for digest in readable:
-                    await self.note_sent(agent, digest)
-                sent |= readable
+        with_receipt = await self._receipts.issued(agent.credential, digests)
+        for attempt in await self._attempts_of(agent):
+            with_receipt |= await self._issue_layer_receipts(agent, attempt, digests, with_receipt)
         # A receipt does not help if the masters no longer have the block.
-        sent.difference_update(await self.blocks.missing(sent))
-        return [digest for digest in dict.fromkeys(digests) if digest not in sent]
+        with_receipt.difference_update(await self.blocks.missing(with_receipt))
+        return [digest for digest in dict.fromkeys(digests) if digest not in with_receipt]
+
+    async def _issue_layer_receipts(
+        self, agent: InvitedAgent, attempt: Row, digests: Sequence[bytes], with_receipt: set[bytes]
+    ) -> set[bytes]:
+        """If the attempt builds an image, issue the missing receipts for the `digests` it may read, and return those.
+
+        A build stores all its layers, including those that it restored from the cache. It may download those blocks
+        anyway, so it need not upload them.
+        """
+        readable = {
+            digest for digest in digests if digest not in with_receipt and self._is_readable(attempt["id"], digest)
+        }
+        if not readable:
+            return set()
+        task = await self._task_of(attempt["id"])
+        if task is None or not task.has_build:
+            return set()
+        for digest in readable:
+            await self.note_sent(agent, digest)
+        return readable
 
     # --- referencing files in events ---
 
@@ -243,17 +246,23 @@ class AgentFileAccess:
 
         Raises PistageError `unavailable` if ownership cannot be checked at the moment.
         """
-        checked = [await self._checked(agent, event) for event in events]
-        return tuple(event for event in checked if event is not None)
+        results = [await self._check_event(agent, event) for event in events]
+        return tuple(event for event in results if event is not None)
 
-    async def _checked(self, agent: InvitedAgent, event: AttemptEvent) -> AttemptEvent | None:
+    async def _check_event(self, agent: InvitedAgent, event: AttemptEvent) -> AttemptEvent | None:
+        """Return `event` if it is acceptable. Otherwise return its replacement, or None to drop it."""
         if not isinstance(event, ArtifactStored | CacheStored):
             return event
-        attempt = next((one for one in await self._running(agent) if one["id"] == event.attempt_id), None)
-        # Events of a finished attempt are not recorded anyway.
-        if attempt is None or await self._is_own(agent, attempt, event):
+        attempt = next((row for row in await self._attempts_of(agent) if row["id"] == event.attempt_id), None)
+        if attempt is None:  # events of a finished attempt are not recorded anyway
+            return event
+        if await self._may_claim(agent, attempt, event):
             return event
         log.warning("agent=%s attempt=%s reported files that it has not uploaded", agent.agent_id, event.attempt_id)
+        return await self._replacement_for_false_claim(attempt, event)
+
+    async def _replacement_for_false_claim(self, attempt: Row, event: ArtifactStored | CacheStored) -> Finished | None:
+        """Return an event that marks the attempt lost, or None if it is enough to drop `event`."""
         if isinstance(event, CacheStored) or event.name.startswith(STORED_CHECKOUT):
             return None  # the attempt can succeed without its cache or stored checkout
         async with self._replica.reader.single() as snapshot:
@@ -264,7 +273,7 @@ class AgentFileAccess:
         result = Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
         return Finished(at=event.at, attempt_id=event.attempt_id, fence=event.fence, result=result)
 
-    async def _is_own(self, agent: InvitedAgent, attempt: Row, event: ArtifactStored | CacheStored) -> bool:
+    async def _may_claim(self, agent: InvitedAgent, attempt: Row, event: ArtifactStored | CacheStored) -> bool:
         """Return whether the task declares the event's files, and the agent either uploaded them or may read them."""
         task = await self._task_of(event.attempt_id)
         if task is None or not await self._is_declared(attempt, task, event):
@@ -275,8 +284,8 @@ class AgentFileAccess:
         if digests and await self._receipts.has_all(agent.credential, digests):
             return True
         # A bundle that the attempt may download, such as an unchanged cache, needs no receipts.
-        readable = self._readable.get(event.attempt_id, _Readable()).bundles
-        return event.bundle in readable or event.bundle in await self._bundles_of(attempt)
+        readable = self._grants.get(event.attempt_id, _ReadGrants()).bundles
+        return event.bundle in readable or event.bundle in await self._readable_bundles_of(attempt)
 
     async def _predates_receipts(self, agent: InvitedAgent, attempt: Row) -> bool:
         """Return whether an attempt may have uploaded its files to older masters, which stored no receipts.
@@ -291,9 +300,13 @@ class AgentFileAccess:
         return granted_from is None or assigned_at < granted_from
 
     async def _is_declared(self, attempt: Row, task: Task, event: ArtifactStored | CacheStored) -> bool:
-        """Return whether the task is meant to store a cache with the event's key, or an artifact with its name."""
+        """Return whether the task is meant to store a cache with the event's key, or an artifact with its name.
+
+        The cached layers of all image builds have the key `LAYERS_KEY`. Their `files_hash` starts with that text too,
+        which sets them apart from the caches of steps.
+        """
         if isinstance(event, CacheStored):
-            if event.files_hash.startswith(LAYERS_KEY):  # the layers of an image build, under the task's own prefix
+            if event.files_hash.startswith(LAYERS_KEY):
                 return task.has_build and event.key == LAYERS_KEY and event.files_hash.startswith(layers_prefix(task))
             return event.key in _cache_keys(task)
         if event.name.startswith(STORED_CHECKOUT):
@@ -303,7 +316,7 @@ class AgentFileAccess:
 
     # --- shared queries ---
 
-    async def _running(self, agent: InvitedAgent) -> list[Row]:
+    async def _attempts_of(self, agent: InvitedAgent) -> list[Row]:
         async with self._replica.reader.single() as snapshot:
             return await attempt_queries.held_by(snapshot, agent.agent_id)
 
@@ -344,6 +357,11 @@ def _cache_keys(task: Task | None) -> set[str]:
         if step.tools:
             keys.add(TOOLS_KEY)
     return keys
+
+
+async def _files_at_start(snapshot: Snapshot, attempt: Row, task: Task) -> tuple[StoredFiles, ...]:
+    job = replace(task, name=attempt["name"])  # a matrix job needs its own name, not that of its matrix
+    return await file_queries.files_at_start(snapshot, attempt["run_id"], job)
 
 
 async def _caches_of(snapshot: Snapshot, attempt: Row, task: Task) -> list[str]:

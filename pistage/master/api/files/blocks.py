@@ -1,22 +1,11 @@
 """API routes for file blocks: agents upload and download artifacts and caches, and masters replicate them.
 
-Files are stored in blocks, each named by its SHA-256 digest. A `bundle` is the digest that identifies all files of one
-artifact or cache. An agent's request names its `attempt_id`, one execution of a task, and that attempt's `fence`, a
-token which shows that the attempt is still current.
+Files are stored in blocks, each named by its SHA-256 digest. A bundle is the digest that identifies all files of one
+artifact or cache. To restore a cache, an agent first asks a `find` route for its bundle, and then downloads the blocks.
+To store one, it asks which blocks are missing, and uploads those.
 
-An agent that used a join token has limited access, which `own_files` checks and grants. `request[AGENT]` is set only
-for such an agent, and holds its id. `invited_in(request)` is the same test, but returns the id with the agent's
-credential. Such an agent can download a bundle only after `own_files.let_read` has allowed that.
-
-`file_queries.storing_attempt` authorizes both reads and writes: it raises unless the attempt is running on the agent.
-`blocks.slots` and `blocks.peer_slots` limit the number of concurrent transfers.
-
-Besides the caches of steps, there are caches of a task's installed `tools` and of a build's image layers. A cache is
-looked up by its `files_hash`, which for layers is "SCOPE:STEP". Builds have the same scope only if their secrets have
-the same values, because layers can contain secrets.
-
-`task.renews_layers` is the option `--fresh`, and covers both tools and layers. With `task.keeps_cached_tools`, a task
-may neither store nor remove a cache of tools. A manual run, whose inputs a user chooses, never stores any cache.
+An agent that joined with a join token may access only its own tasks' files, which `own_files` checks and grants. Only
+for such an agent does `request[AGENT]` hold its id, and `invited_in(request)` return its id and credential.
 """
 
 from __future__ import annotations
@@ -24,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Sequence
+from enum import Enum, auto
 from sqlite3 import Row
 from typing import Final
 
@@ -40,6 +30,7 @@ from pistage.master.api.declaration import By, Route, summary
 from pistage.master.consensus.replica import Replica
 from pistage.master.files.storage import FileStorage
 from pistage.master.files.transport import BLOCKS_PATH
+from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import assignment_queries, file_queries, image_queries
 from pistage.master.web import http
 from pistage.master.web.authentication import AGENT
@@ -59,9 +50,9 @@ from pistage.wire.stored_files import (
 )
 
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
-_PACKED: Final = "application/msgpack"
+_MSGPACK: Final = "application/msgpack"
 _NO_LAYERS: Final = ""  # the `bundle` of the answer if a build starts without cached layers
-_TRANSFER_S: Final = limits.REQUEST_HEADER_TIMEOUT_S + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
+_TRANSFER_TIMEOUT_S: Final = limits.REQUEST_HEADER_TIMEOUT_S + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
 
 
 class AgentFileHandlers(Mutable, kw_only=False):
@@ -88,10 +79,11 @@ class AgentFileHandlers(Mutable, kw_only=False):
         if (agent := invited_in(request)) is not None:
             await self.own_files.refuse_unless_storing(agent)
         digests = unpack_digests(await http.read_body(request))
-        missing = await (
-            self.files.blocks.missing(digests) if agent is None else self.own_files.missing(agent, digests)
-        )
-        return web.Response(body=wire.pack_value(missing), content_type=_PACKED)
+        if agent is None:
+            missing = await self.files.blocks.missing(digests)
+        else:
+            missing = await self.own_files.missing(agent, digests)
+        return web.Response(body=wire.pack_value(missing), content_type=_MSGPACK)
 
     @Route("PUT", "/agent/v1/blocks/{digest}", Permission.AGENT, By.THIS_MASTER)
     @summary(
@@ -115,7 +107,7 @@ class AgentFileHandlers(Mutable, kw_only=False):
             await self.own_files.refuse_foreign_block(agent, digest)
         async with self.files.blocks.slots:
             as_stored = http.is_set(request, ACCEPTS_COMPRESSED)
-            return await _send(request, await self.files.blocks.get(digest, as_stored=as_stored))
+            return await _send_block(request, await self.files.blocks.get(digest, as_stored=as_stored))
 
     @Route("POST", "/agent/v1/caches/find", Permission.AGENT, By.LEADER_READ)
     @summary("Find the cache to restore for a step: the one with the same file hash, or else the newest for its key.")
@@ -123,22 +115,15 @@ class AgentFileHandlers(Mutable, kw_only=False):
         wanted = unpack_fields(CacheRequest, await http.read_body(request))
         async with self.replica.reader.snapshot() as snapshot:
             agent_id = request.get(AGENT)
-            attempt = await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, agent_id)
+            attempt = await _running_attempt(snapshot, request, wanted)
             # `older_than` excludes the caches that other runs have saved since that attempt was assigned.
             older_than = wanted.attempt_id if wanted.skips_concurrent else None
             found = await file_queries.best_cache(snapshot, attempt, wanted.key, wanted.files_hash, older_than)
-            # A cache of the tools that the agent installs for a task has extra rules, which need two more facts.
-            is_tools = wanted.key == TOOLS_KEY and wanted.files_hash.startswith(TOOLS_KEY)
-            task = await assignment_queries.task_of_attempt(snapshot, wanted.attempt_id) if is_tools else None
-            is_manual = is_tools and await file_queries.is_manual(snapshot, attempt.run_id)
+            policy = await _load_cache_policy(snapshot, attempt, wanted)
         if agent_id is not None:
             await self.own_files.refuse_foreign_cache(wanted.attempt_id, wanted.key)
-        wants_fresh_tools = task is not None and task.renews_layers  # `task` is loaded only for a cache of tools
-        if wants_fresh_tools and found is not None and found["run_id"] != attempt.run_id:
-            # The task must not restore the tools that another run cached. A manual run cannot store a replacement, so
-            # it removes the old cache, and later runs get fresh tools too.
-            may_change_cache = task is not None and not task.keeps_cached_tools
-            if is_manual and may_change_cache:
+        if found is not None and policy is not _CachePolicy.RESTORE and found["run_id"] != attempt.run_id:
+            if policy is _CachePolicy.REMOVE:
                 await self._remove_if_own(found, attempt)
             found = None
         if found is None:
@@ -147,47 +132,51 @@ class AgentFileHandlers(Mutable, kw_only=False):
             await self.own_files.let_read(wanted.attempt_id, found["bundle"])
         self.files.retention.note_use(found)
         answer = FoundCache(bundle=found["bundle"], is_exact=bool(found["is_exact"]))
-        return web.Response(body=pack_fields(answer), content_type=_PACKED)
+        return web.Response(body=pack_fields(answer), content_type=_MSGPACK)
 
     @Route("POST", "/agent/v1/images/find", Permission.AGENT, By.READ)
     @summary("Find a built image that was not pushed, if the attempt may use it.")
     async def find_image(self, request: web.Request) -> web.Response:
         wanted = unpack_fields(ImageRequest, await http.read_body(request))
         async with self.replica.reader.snapshot() as snapshot:
-            attempt = await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, request.get(AGENT))
+            attempt = await _running_attempt(snapshot, request, wanted)
             found = await image_queries.find_image(snapshot, attempt, wanted.digest)
         if AGENT in request:
             await self.own_files.let_read(wanted.attempt_id, found.bundle)
-        return web.Response(body=pack_fields(found), content_type=_PACKED)
+        return web.Response(body=pack_fields(found), content_type=_MSGPACK)
 
     @Route("POST", "/agent/v1/layers/find", Permission.AGENT, By.LEADER_READ)
     @summary("Find the layers for a build: those of the same step, or else the newest that had the same secrets.")
     async def find_layers(self, request: web.Request) -> web.Response:
         wanted = unpack_fields(LayersRequest, await http.read_body(request))
         async with self.replica.reader.snapshot() as snapshot:
-            attempt = await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, request.get(AGENT))
+            attempt = await _running_attempt(snapshot, request, wanted)
             task = await assignment_queries.task_of_attempt(snapshot, wanted.attempt_id)
             if task is None or not task.has_build:
                 raise PistageError(Code.FORBIDDEN, "this task builds no image")
+            # Layers can contain secrets, so builds share a scope only if their secrets have the same values. Layers are
+            # cached under "SCOPE:STEP". Any layers of the scope can be used, and the step's own come first.
             scope = self.own_files.layer_scope(task, wanted.secrets)
-            bundle = _NO_LAYERS
-            # Layers are cached under "SCOPE:STEP". Any layers of the scope can be used, and the step's own come first.
             files_hash = f"{scope}:{wanted.build}"
-            found = await image_queries.layers(snapshot, attempt, f"{scope}:", files_hash)
-        if task.renews_layers:
-            # With `--fresh`, the build starts without layers. The layers that other runs cached for this ref are always
-            # removed. Later runs thus get fresh ones even if this run is manual, and stores no replacement.
-            old = [one for one in found if one["git_ref"] == attempt.git_ref and one["run_id"] != attempt.run_id]
-            await self._remove_caches(old)
-        elif found:
-            best = found[0]
+            caches = await image_queries.layers(snapshot, attempt, f"{scope}:", files_hash)
+        bundle = _NO_LAYERS
+        if task.renews_layers:  # the option `--fresh`
+            await self._remove_layers_of_other_runs(caches, attempt)
+        elif caches:
+            best = caches[0]
             self.files.retention.note_use(best)
             bundle = best["bundle"]
             if AGENT in request:
                 await self.own_files.let_read(wanted.attempt_id, bundle)
         # The scope serves the agent as a digest of the secrets that is safe to store.
         answer = FoundLayers(bundle=bundle, files_hash=files_hash, secrets=scope)
-        return web.Response(body=pack_fields(answer), content_type=_PACKED)
+        return web.Response(body=pack_fields(answer), content_type=_MSGPACK)
+
+    async def _remove_layers_of_other_runs(self, caches: Sequence[Row], attempt: file_queries.StoringAttempt) -> None:
+        """Remove the layers that other runs cached for this ref, even if this run will store no replacement."""
+        await self._remove_caches(
+            [cache for cache in caches if cache["git_ref"] == attempt.git_ref and cache["run_id"] != attempt.run_id]
+        )
 
     async def _remove_if_own(self, cache: Row, attempt: file_queries.StoringAttempt) -> None:
         """Remove a cache if it has the attempt's Git ref and trust level. An attempt can also read other caches."""
@@ -213,14 +202,14 @@ class PeerBlockHandlers(Mutable, kw_only=False):
     @Route("POST", BLOCKS_PATH, Permission.PEER, By.THIS_MASTER)
     @summary("List which of the given blocks this master has.")
     async def held(self, request: web.Request) -> web.Response:
-        self._refuse_foreign(request)
+        self._refuse_other_cluster(request)
         held = await self.files.blocks.held_here(unpack_digests(await http.read_body(request)))
-        return web.Response(body=wire.pack_value(held), content_type=_PACKED)
+        return web.Response(body=wire.pack_value(held), content_type=_MSGPACK)
 
     @Route("PUT", BLOCKS_PATH + "/{digest}", Permission.PEER, By.THIS_MASTER)
     @summary("Store a block on this master.")
     async def put(self, request: web.Request) -> web.Response:
-        self._refuse_foreign(request)
+        self._refuse_other_cluster(request)
         async with self.files.blocks.peer_slots:
             await self.files.blocks.put_here(digest_in(request), await block_in(request, self.replica))
         return web.Response(status=204)
@@ -228,14 +217,14 @@ class PeerBlockHandlers(Mutable, kw_only=False):
     @Route("GET", BLOCKS_PATH + "/{digest}", Permission.PEER, By.THIS_MASTER)
     @summary("Download a block from this master's disk.")
     async def get(self, request: web.Request) -> web.StreamResponse:
-        self._refuse_foreign(request)
+        self._refuse_other_cluster(request)
         async with self.files.blocks.peer_slots:
             data = await self.files.blocks.get_here(digest_in(request), as_stored=True)
             if data is None:
                 raise PistageError(Code.NOT_FOUND, "this master does not have that block")
-            return await _send(request, data)
+            return await _send_block(request, data)
 
-    def _refuse_foreign(self, request: web.Request) -> None:
+    def _refuse_other_cluster(self, request: web.Request) -> None:
         """Reject a request from a master of another cluster. `group` is the id of the sender's Raft group."""
         if request.query.get("group") != self.replica.identity.group_id:
             raise PistageError(Code.CONFLICT, "this master belongs to another cluster")
@@ -260,7 +249,40 @@ async def block_in(request: web.Request, replica: Replica) -> bytes:
     return plain or data  # a damaged block has no plain form: pass it on, and the store rejects it
 
 
-async def _send(request: web.Request, data: bytes) -> web.StreamResponse:
+class _CachePolicy(Enum):
+    """What an attempt does with a cache that another run has stored."""
+
+    RESTORE = auto()
+    IGNORE = auto()
+    REMOVE = auto()
+
+
+async def _load_cache_policy(
+    snapshot: Snapshot, attempt: file_queries.StoringAttempt, wanted: CacheRequest
+) -> _CachePolicy:
+    """Return `RESTORE`, except for the cache of a task's installed tools in a run with the option `--fresh`."""
+    is_tools = wanted.key == TOOLS_KEY and wanted.files_hash.startswith(TOOLS_KEY)
+    if not is_tools:
+        return _CachePolicy.RESTORE
+    task = await assignment_queries.task_of_attempt(snapshot, wanted.attempt_id)
+    is_manual = await file_queries.is_manual(snapshot, attempt.run_id)
+    if task is None or not task.renews_layers:  # `renews_layers` is `--fresh`, and covers tools too
+        return _CachePolicy.RESTORE
+    # A manual run, whose inputs a user chooses, never stores a cache. It removes the old one instead of replacing it,
+    # so that later runs get fresh tools too.
+    if is_manual and not task.keeps_cached_tools:
+        return _CachePolicy.REMOVE
+    return _CachePolicy.IGNORE
+
+
+async def _running_attempt(
+    snapshot: Snapshot, request: web.Request, wanted: CacheRequest | ImageRequest | LayersRequest
+) -> file_queries.StoringAttempt:
+    """Return the attempt that a request names by its id and fencing token. Raise PistageError unless it is running."""
+    return await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, request.get(AGENT))
+
+
+async def _send_block(request: web.Request, data: bytes) -> web.StreamResponse:
     """Send a block of stored file data as the HTTP response.
 
     This returns only once the block is sent, because it occupies memory until then.
@@ -269,7 +291,7 @@ async def _send(request: web.Request, data: bytes) -> web.StreamResponse:
     response.content_type = "application/octet-stream"
     await http.begin(request, response)
     try:
-        async with asyncio.timeout(_TRANSFER_S):
+        async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
             async for part in http.in_parts(data):
                 await response.write(part)
             await response.write_eof()

@@ -1,35 +1,27 @@
-"""Rendering of the templates in a pipeline file with the parameters in scope, and diagnostics for missing ones.
+"""Renders the templates in a pipeline file, with the parameters that are in scope at their place (`Scope`).
 
-A template has one of four results:
+What a template yields depends on what it reads:
 
-- A plain value.
-- A `RuntimeString`, if it reads a "late" value, which exists only during the run, such as `.needs.build.outputs.tag`.
-- A `SecretText`, if it reads a secret parameter.
-- An "unknown" placeholder, after an error or for a value that lint cannot know. Planning continues with it.
+| Template | Reads | Result |
+| --- | --- | --- |
+| `{{ .size }}` | a parameter | a plain value |
+| `{{ .needs.build.outputs.tag }}` | a late value, which exists only during the run | a `RuntimeString` |
+| `{{ .password }}` | a secret parameter | a `SecretText` |
+| `{{ .nothing }}` | a parameter without a value | a placeholder that is marked as unknown |
 
-"Lint" checks a file without starting a run, so parameters may still lack their values.
+Errors are not raised. They go to a `report`, and planning continues with a placeholder. Lint checks a file without
+starting a run, so it also gets placeholders for the parameters that a run would supply.
 
-A `Scope` has the parameters that are visible at one place in a file (`entries`). `is_root` is false inside an action,
-and `is_skipped` is true in a task or step that will not run. `declared` has the names of the file's inputs. If it is
-None, the file accepts (`may_take`) any parameter. A `report` collects the errors of one file, which may be an action
-(`is_of_action`). The "logical date" is the date and time that a run is for, which templates read as `.schedule`.
-
-"Free text" is a string that an outsider chooses. It is rejected wherever it could become code. There are two kinds:
-
-- Commit text, such as a commit message, comes from the commit's author. See `refuse_free_text`.
-- Input text is the value of an unrestricted input. See `refuse_input_text`. It is tracked only in a run that has `.git`
-  or `.after`.
-
-Other untrusted strings, such as values from a webhook's payload, are called `foreign`. `ScriptChecks` checks those.
+Free text is a string that an outsider chooses, and is rejected wherever it could become code. It is either commit text,
+such as a commit message (`refuse_free_text`), or the value of an unrestricted input (`refuse_input_text`).
 
 `.matrix` is a late value. But if the file lists the values, as in `matrix: {size: [1, 2]}`, any key can read them. The
-first pass then "defers" the template (`matrix.defer`), and the task is planned again for each combination of values. In
-those passes, `matrix.scope_for` offers `.matrix` as a parameter to each template that reads only listed variables.
+template is then deferred, and its task is planned again for each combination of values; see `LiteralMatrix`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Flag, auto
 from typing import Final
 
@@ -45,6 +37,7 @@ from pistage.core.definition.templates.git_values import (
     unknown_git_fields,
 )
 from pistage.core.definition.templates.literal_matrix import LiteralMatrix
+from pistage.core.definition.templates.missing_parameters import hint_for_missing, message_for_missing
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.runtime_expressions import (
     LATE_NAMES,
@@ -57,7 +50,6 @@ from pistage.core.definition.templates.runtime_expressions import (
 )
 from pistage.core.definition.templates.schedule_values import (
     SCHEDULE,
-    SCHEDULE_HINT,
     has_time,
     problems_of_schedule,
     reads_schedule,
@@ -106,7 +98,6 @@ from pistage.core.values.nodes import (
     walk_nodes,
 )
 from pistage.core.values.scalars import ScalarKind
-from pistage.errors import closest_match
 from pistage.value import Frozen, Mutable, field, replace
 
 
@@ -126,12 +117,12 @@ class SpecialValues(Flag):
 #: Settings whose values may be runtime expressions.
 LATE_SETTINGS: Final = frozenset({"env", "agent"})
 #: The restricted values that each setting may use: runtime expressions in `agent`, and all three kinds in `env`.
-_IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) | {
+_ALLOWED_IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) | {
     "env": SpecialValues.LATE | SpecialValues.SECRET | SpecialValues.TEXT
 }
 #: Service keys whose values may be runtime expressions.
 LATE_IN_SERVICES: Final = ("image", "env", "environment")
-_GRAMMAR: Final = (
+_CONDITION_SYNTAX_HINT: Final = (
     "for example, write .branch == 'main' and not .dry: a dot before parameters, straight quotes for strings"
 )
 _NOTHING_SPECIAL: Final[Mapping[str, SpecialValues]] = {}
@@ -157,12 +148,6 @@ class Renderer(Mutable, kw_only=False, dict=True):
     `is_strict` is unrelated to strict projects. With it, a parameter without a value is an error. Without it, as in
     lint, the template's result is marked as unknown. If the template is in the top-level file, the parameter is
     recorded in `needed`, since a run must supply it. If the template is in an action, a warning is reported.
-
-    The public methods for rendering are named after what they render, and form three groups:
-
-    - `node`, `map`, `scalar`, `settings` and `code` return YAML nodes, in which each template has become a string.
-    - `value` and `condition` return a value with its type. For example, `{{ .sizes }}` can yield a list.
-    - `entries` and `defaults` turn a `with` mapping into parameters.
 
     The renderer is passed to all parts of the planner, so it also carries state that this module does not use:
 
@@ -197,6 +182,28 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def __post_init__(self) -> None:
         self.scripts = ScriptChecks(self.segments_of)
 
+    # --- rendering YAML nodes: each template becomes a string ---
+
+    def scalar(
+        self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
+    ) -> ScalarNode:
+        """Render the template in a single YAML string, and return the node with the result.
+
+        A node without a template is returned unchanged.
+        """
+        if node.kind is not ScalarKind.TEXT or not is_template(node.text):
+            return node
+        try:
+            template = self._parse(node.text)
+            special = self._render_special_cases(node, template, scope, report, may_have)
+            if special:
+                return special
+            text = render(template, scope.values, self.fuel)
+            return replace(node, text=text, is_skipped=scope.is_skipped)
+        except TemplateError as error:
+            self._report_failure(node, scope, report, error)
+            return _placeholder(node)
+
     def node(
         self, node: Node, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
     ) -> Node:
@@ -212,24 +219,6 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 return replace(node, items=tuple(items))
             case MapNode():
                 return self.map(node, scope, report, dict.fromkeys(node.entries, may_have))
-
-    def late_texts(self, node: Node | None, scope: Scope, report: DocumentReport) -> Node | None:
-        """Find the templates in a pipeline JSON node that read task outputs or matrix values, and mark them for
-        evaluation during the run.
-
-        Pipeline JSON has no other templates, so all other strings are unchanged.
-        """
-        match node:
-            case ScalarNode() if is_template(node.text) and scope.late_names_in(self.names_in(node.text)):
-                return self.scalar(node, scope, report, SpecialValues.LATE)
-            case ListNode():
-                items = (self.late_texts(item, scope, report) for item in node.items)
-                return replace(node, items=tuple(item for item in items if item is not None))
-            case MapNode():
-                entries = {key: self.late_texts(item, scope, report) or item for key, item in node.entries.items()}
-                return replace(node, entries=entries)
-            case _:
-                return node
 
     def map(
         self,
@@ -260,14 +249,14 @@ class Renderer(Mutable, kw_only=False, dict=True):
                     self.refuse_input_text(item, scope, report, f"as ${shortened(name, 40)}")
         if not node.entries:
             return node
-        node = with_each_service(node, lambda service: self._service(service, scope, report))
+        node = with_each_service(node, lambda service: self._render_service(service, scope, report))
         # A scalar `env` is invalid, and the error about it quotes the value. It therefore must not contain secrets.
         is_env_scalar = isinstance(node.entries.get("env"), ScalarNode)
-        may_have = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) if is_env_scalar else _IN_SETTINGS
+        may_have = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) if is_env_scalar else _ALLOWED_IN_SETTINGS
         others = self.map(node.without("services"), scope, report, may_have)
         return replace(node, entries={**node.entries, **others.entries})
 
-    def _service(self, service: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
+    def _render_service(self, service: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
         self.refuse_free_text(service.get("command"), scope, report, are_words=True)
         self.refuse_free_text(service.get("health"), scope, report)
         self.scripts.check_image(service.get("image"), scope, report)
@@ -283,6 +272,260 @@ class Renderer(Mutable, kw_only=False, dict=True):
         """
         self.refuse_free_text(node, scope, report, are_words=are_words, after=after)
         return self.node(node, scope, report)
+
+    def late_texts(self, node: Node | None, scope: Scope, report: DocumentReport) -> Node | None:
+        """Find the templates in a pipeline JSON node that read task outputs or matrix values, and mark them for
+        evaluation during the run.
+
+        Pipeline JSON has no other templates, so all other strings are unchanged.
+        """
+        match node:
+            case ScalarNode() if is_template(node.text) and scope.late_names_in(self.names_in(node.text)):
+                return self.scalar(node, scope, report, SpecialValues.LATE)
+            case ListNode():
+                items = (self.late_texts(item, scope, report) for item in node.items)
+                return replace(node, items=tuple(item for item in items if item is not None))
+            case MapNode():
+                entries = {key: self.late_texts(item, scope, report) or item for key, item in node.entries.items()}
+                return replace(node, entries=entries)
+            case _:
+                return node
+
+    # --- evaluating values and conditions: a result keeps its type ---
+
+    def value(
+        self, node: Node, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
+    ) -> tuple[Value, bool]:
+        """Render the templates in a parameter's YAML value, and return the pair (value, is_known).
+
+        `is_known` is false after an error, or if the value cannot be computed yet. The value is then a placeholder.
+        A string that consists of one expression, such as `{{ .x }}`, yields that expression's value with its type, for
+        example a list.
+        """
+        match node:
+            case ScalarNode(kind=ScalarKind.TEXT) if is_template(node.text):
+                return self._template_value(node, scope, report, may_have)
+            case ScalarNode():
+                return scalar_value(node.text, node.kind), True
+            case ListNode():
+                items = [self.value(item, scope, report, may_have) for item in node.items]
+                is_known = all(known for _, known in items)
+                return self._collection_value([value for value, _ in items], is_known, node, report)
+            case MapNode() if FROM_SECRET in node.entries:
+                return self._stored_secret(node, report, may_have)
+            case MapNode():
+                parts = {key: self.value(item, scope, report, may_have) for key, item in node.entries.items()}
+                is_known = all(known for _, known in parts.values())
+                return self._collection_value({key: value for key, (value, _) in parts.items()}, is_known, node, report)
+
+    def _template_value(
+        self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
+    ) -> tuple[Value, bool]:
+        """Render one string as (value, is_known). If it consists of a single expression, the value keeps its type."""
+        try:
+            template = self._parse(node.text)
+            if special := self._render_special_cases(node, template, scope, report, may_have):
+                return special.text, not special.is_unknown
+            if template.expression is not None:
+                return value_of_expression(template.expression, scope.values, self.fuel), True
+            return render(template, scope.values, self.fuel), True
+        except TemplateError as error:
+            self._report_failure(node, scope, report, error)
+            return "", False
+
+    def _collection_value(
+        self, structure: list[Value] | dict[str, Value], is_known: bool, node: Node, report: DocumentReport
+    ) -> tuple[Value, bool]:
+        """Return (value, is_known) for a list or mapping, which is wrapped if it has a secret or late item."""
+        try:
+            return packed(structure, self.fuel), is_known
+        except TemplateError as error:
+            report.error(node, error.code, error.message, error.hint)
+            return "", False
+
+    def _stored_secret(self, node: MapNode, report: DocumentReport, may_have: SpecialValues) -> tuple[Value, bool]:
+        found = stored_secret(text_values(node))
+        if found is None:
+            message = f"'{FROM_SECRET}' must be the only key, and must name a secret"
+            report.error(node, "bad-secret", message, f"write {{{FROM_SECRET}: NAME}}")
+            return "", False
+        if SpecialValues.SECRET not in may_have:
+            report.error(node, "secret-value", "a secret is not allowed here", "use it in 'with' or 'settings'")
+            return found, False
+        return found, True
+
+    def condition(self, source: ScalarNode, scope: Scope, report: DocumentReport) -> Value:
+        """Evaluate a `when` condition that is written without `{{ }}`, such as `.branch == 'main'`.
+
+        The result is True after an error, or if the value is not known yet.
+        """
+        wrapped = replace(source, text="{{" + source.text + "}}")
+        # Parse it first, only to reword one kind of syntax error. `_template_value` reports all other errors.
+        try:
+            self._parse(wrapped.text)
+        except TemplateError as error:
+            if error.hint == RAW_HINT:  # the author wrote no braces, so that hint would mislead
+                report.error(
+                    source,
+                    error.code,
+                    error.message.replace("the template", "the condition", 1),
+                    _CONDITION_SYNTAX_HINT,
+                )
+                return True
+        value, is_known = self._template_value(wrapped, scope, report, SpecialValues.TEXT)
+        return value if is_known else True
+
+    def is_late(self, condition: ScalarNode, scope: Scope) -> bool:
+        """Return whether a `when` condition can be decided only during the run, because it reads task outputs or matrix
+        values.
+
+        It may be written with or without `{{ }}`.
+        """
+        scope = self.matrix.scope_for(self.segments_of(condition.text), scope)
+        return bool(scope.late_names_in(self.names_in(_in_braces(condition.text))))
+
+    def late_condition(self, node: ScalarNode, scope: Scope, report: DocumentReport) -> RuntimeString | None:
+        """Prepare a `when` condition for evaluation during the run, because it reads task outputs or matrix values.
+
+        Return None after an error.
+        """
+        text = self.scalar(
+            replace(node, text=_in_braces(node.text)), scope, report, SpecialValues.LATE | SpecialValues.TEXT
+        ).text
+        return text if isinstance(text, RuntimeString) else None
+
+    # --- building scopes from `with` and the built-in values ---
+
+    def entries(
+        self, node: MapNode | None, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
+    ) -> dict[str, ScopedParameter]:
+        """Render the templates in a `with` mapping, and return the parameters that it sets, by name.
+
+        Null values are skipped. `origin` says where the parameters are set. With `is_binding`, a nested `with` cannot
+        override them. For example, a value that a caller passes to an action wins over the `with` of its steps.
+        """
+        found: dict[str, ScopedParameter] = {}
+        self._refuse_own_git(node, report)
+        if node is None:
+            return found
+        for name, item in node.entries.items():
+            if is_null(item):
+                continue
+            found[name] = self._parameter_of(item, scope, report, origin, is_binding=is_binding)
+        return found
+
+    def defaults(
+        self, node: MapNode | None, given: Scope, report: DocumentReport, origin: str, inputs: Node | None = None
+    ) -> Scope:
+        """Return the `given` parameters, extended with the default values from a file's `with` mapping, `node`.
+
+        The template of a default value can read the given parameters and the defaults that precede it. `inputs` is the
+        file's `inputs` node, which serves only as the position of an error.
+        """
+        entries = dict(given.entries)
+        if self.git is not None:
+            if GIT in entries or GIT in (given.declared or ()):
+                self.refuse_git_parameter(inputs or NOT_IN_THE_DOCUMENT, report)
+            self._refuse_own_git(node, report)
+            entries[GIT] = self.git
+        scope = replace(given, entries=entries)  # shares `entries`, so it sees each default that the loop adds
+        written = {} if node is None else node.entries
+        for name, item in written.items():
+            is_within_limit = len(entries) <= limits.PARAMETERS_MAX  # otherwise `check_names` reports an error below
+            if name not in entries and not is_null(item) and is_within_limit:
+                entries[name] = self._parameter_of(item, scope, report, origin)
+        check_names(scope, report, node)
+        return scope
+
+    def with_time(self, root: MapNode, with_: MapNode | None, given: Scope) -> Scope:
+        """Return the scope `given` with `.schedule` added: the date and time that the run is for.
+
+        The scope is returned unchanged if the file `root` never reads `.schedule`, or has a parameter called
+        `schedule`.
+        """
+        if id(root) not in self._reads_time:
+            self._reads_time[id(root)] = reads_schedule(root)
+        is_read = self._reads_time[id(root)]
+        self.is_dated |= is_read
+        if _is_parameter(SCHEDULE, with_, given) or not is_read:
+            return given
+        return given.with_entries({SCHEDULE: schedule_parameter(self.time, is_latest=self.is_latest)})
+
+    def with_upstream(self, root: MapNode, with_: MapNode | None, given: Scope) -> Scope:
+        """Return the scope `given` with `.after` added, if the file `root` reads it and has no such parameter."""
+        if self.upstream is None or _is_parameter(AFTER, with_, given):
+            return given
+        is_read = any(isinstance(child, ScalarNode) and may_read_upstream(child.text) for child in walk_nodes(root))
+        return given.with_entries({AFTER: self.upstream}) if is_read else given
+
+    def refuse_git_parameter(self, at: SourcePosition, report: DocumentReport) -> None:
+        """Report an error for a parameter named `git`, which would hide the commit's `.git` value from templates."""
+        message = f"a parameter cannot be named '{GIT}' in the run of a commit: '.{GIT}' is the Git context"
+        report.error(at, "hidden-name", message, "rename it")
+
+    def _refuse_own_git(self, with_: MapNode | None, report: DocumentReport) -> None:
+        if self.git is not None and with_ is not None and GIT in with_.entries:
+            self.refuse_git_parameter(with_.keys[GIT], report)
+
+    def _parameter_of(
+        self, node: Node, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
+    ) -> ScopedParameter:
+        value, is_known = self.value(
+            node, scope, report, SpecialValues.LATE | SpecialValues.SECRET | SpecialValues.TEXT
+        )
+        # `foreign` covers other untrusted strings, such as values from a webhook's payload.
+        foreign = self.scripts.foreign_in(node, scope, report, is_strict=self.is_strict)
+        has_commit_text = any(self._commit_texts(node, scope))
+        input_name = next((name for _, name in self._input_texts(node, scope)), "")
+        return ScopedParameter(
+            value,
+            origin,
+            is_binding=is_binding,
+            is_unknown=not is_known,
+            is_free_text=has_commit_text,
+            foreign=foreign,
+            input_text=input_name,
+            is_from_git=self.reads_git(node, scope),
+        )
+
+    # --- converting a scope for the plan ---
+
+    def parameters(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
+        """Convert the parameters in `scope` to the form in which a plan's steps store them, sorted by name.
+
+        The result is cached, so steps with the same scope share it.
+        """
+        cached = self._parameters.get(id(scope.entries))
+        if cached is None or cached.entries is not scope.entries:  # an `id` is unique only among live objects
+            cached = _ParametersOfSteps(scope.entries, self._plan_parameters(scope, report, at), secret_texts_in(scope))
+            self._parameters[id(scope.entries)] = cached
+        return cached.written
+
+    def hide_secrets(self, step: Step, scope: Scope) -> Step:
+        """Return `step` with its secret variables and parameters replaced by references to named secrets, so that the
+        plan holds no secret values.
+
+        The caller must already have called `parameters` for `scope`.
+        """
+        return self.secrets.hide(step, self._parameters[id(scope.entries)].secret)
+
+    def _plan_parameters(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
+        """Convert the known parameters of `scope`, except the built-in `.git`, `.matrix`, `.after` and `.schedule`."""
+        parameters = []
+        try:
+            for name, entry in sorted(scope.entries.items()):
+                is_context = entry is self.git or entry is self.matrix.parameter or entry is self.upstream
+                is_time = name == SCHEDULE and has_time(scope)
+                if entry.is_unknown or is_context or is_time:
+                    continue
+                parameter = Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin)
+                parameters.append(masked_parameter(parameter, entry.value))
+        except TemplateError as error:
+            report.error(at, error.code, error.message, error.hint)
+            return ()
+        return tuple(parameters)
+
+    # --- rejecting free text ---
 
     def refuse_free_text(
         self,
@@ -322,220 +565,33 @@ class Renderer(Mutable, kw_only=False, dict=True):
         for at, name in self._input_texts(node, scope):
             report.error(at, "free-text", *problem_of_text(name, place))
 
-    def _input_texts(self, node: Node, scope: Scope) -> Iterator[tuple[ScalarNode, str]]:
-        """Yield each template in `node` that reads a free-text input, with the name of that input."""
-        if not self.git and not self.upstream:
-            return
-        for one in walk_nodes(node):
-            if isinstance(one, ScalarNode) and is_template(one.text):
-                yield from ((one, name) for name in dict.fromkeys(input_texts_in(self.segments_of(one.text), scope)))
-
     def _commit_texts(
         self, node: Node, scope: Scope, *, trusts_quoting: bool = False
     ) -> Iterator[tuple[ScalarNode, tuple[str, ...]]]:
         """Yield each template in `node` that reads text from the commit's author, with the path of that value."""
         if self.git is None:
             return
-        for one in walk_nodes(node):
-            if isinstance(one, ScalarNode) and is_template(one.text):
-                found = free_texts_in(self.segments_of(one.text), scope, trusts_quoting=trusts_quoting)
-                yield from ((one, path) for path in found)
+        for child in walk_nodes(node):
+            if isinstance(child, ScalarNode) and is_template(child.text):
+                found = free_texts_in(self.segments_of(child.text), scope, trusts_quoting=trusts_quoting)
+                yield from ((child, path) for path in found)
 
-    def scalar(
-        self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
-    ) -> ScalarNode:
-        """Render the template in a single YAML string, and return the node with the result.
+    def _input_texts(self, node: Node, scope: Scope) -> Iterator[tuple[ScalarNode, str]]:
+        """Yield each template in `node` that reads a free-text input, with the name of that input."""
+        if not self.git and not self.upstream:  # input text is tracked only in a run that has `.git` or `.after`
+            return
+        for child in walk_nodes(node):
+            if isinstance(child, ScalarNode) and is_template(child.text):
+                yield from (
+                    (child, name) for name in dict.fromkeys(input_texts_in(self.segments_of(child.text), scope))
+                )
 
-        A node without a template is returned unchanged.
-        """
-        if node.kind is not ScalarKind.TEXT or not is_template(node.text):
-            return node
-        try:
-            template = self._template(node.text)
-            special = self._special_text(node, template, scope, report, may_have)
-            if special:
-                return special
-            text = render(template, scope.values, self.fuel)
-            return replace(node, text=text, is_skipped=scope.is_skipped)
-        except TemplateError as error:
-            return self._unknown_text(node, scope, report, error)
-
-    def value(
-        self, node: Node, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
-    ) -> tuple[Value, bool]:
-        """Render the templates in a parameter's YAML value, and return the pair (value, is_known).
-
-        `is_known` is false after an error, or if the value cannot be computed yet. The value is then a placeholder.
-        A string that consists of one expression, such as `{{ .x }}`, yields that expression's value with its type, for
-        example a list.
-        """
-        match node:
-            case ScalarNode(kind=ScalarKind.TEXT) if is_template(node.text):
-                return self._lone_value(node, scope, report, may_have)
-            case ScalarNode():
-                return scalar_value(node.text, node.kind), True
-            case ListNode():
-                items = [self.value(item, scope, report, may_have) for item in node.items]
-                is_known = all(known for _, known in items)
-                return self._packed([value for value, _ in items], is_known, node, report)
-            case MapNode() if FROM_SECRET in node.entries:
-                return self._stored_secret(node, report, may_have)
-            case MapNode():
-                parts = {key: self.value(item, scope, report, may_have) for key, item in node.entries.items()}
-                is_known = all(known for _, known in parts.values())
-                return self._packed({key: value for key, (value, _) in parts.items()}, is_known, node, report)
-
-    def _packed(
-        self, structure: list[Value] | dict[str, Value], is_known: bool, node: Node, report: DocumentReport
-    ) -> tuple[Value, bool]:
-        """Return (value, is_known) for a list or mapping, which is wrapped if it has a secret or late item."""
-        try:
-            return packed(structure, self.fuel), is_known
-        except TemplateError as error:
-            report.error(node, error.code, error.message, error.hint)
-            return "", False
-
-    def _stored_secret(self, node: MapNode, report: DocumentReport, may_have: SpecialValues) -> tuple[Value, bool]:
-        found = stored_secret(text_values(node))
-        if found is None:
-            message = f"'{FROM_SECRET}' must be the only key, and must name a secret"
-            report.error(node, "bad-secret", message, f"write {{{FROM_SECRET}: NAME}}")
-            return "", False
-        if SpecialValues.SECRET not in may_have:
-            report.error(node, "secret-value", "a secret is not allowed here", "use it in 'with' or 'settings'")
-            return found, False
-        return found, True
-
-    def condition(self, source: ScalarNode, scope: Scope, report: DocumentReport) -> Value:
-        """Evaluate a `when` condition that is written without `{{ }}`, such as `.branch == 'main'`.
-
-        The result is True after an error, or if the value is not known yet.
-        """
-        wrapped = replace(source, text="{{" + source.text + "}}")
-        # Parse it first, only to reword one kind of syntax error. `_lone_value` reports all other errors.
-        try:
-            self._template(wrapped.text)
-        except TemplateError as error:
-            if error.hint == RAW_HINT:  # the author wrote no braces, so that hint would mislead
-                report.error(source, error.code, error.message.replace("the template", "the condition", 1), _GRAMMAR)
-                return True
-        value, is_known = self._lone_value(wrapped, scope, report, SpecialValues.TEXT)
-        return value if is_known else True
-
-    def is_late(self, condition: ScalarNode, scope: Scope) -> bool:
-        """Return whether a `when` condition can be decided only during the run, because it reads task outputs or matrix
-        values.
-
-        It may be written with or without `{{ }}`.
-        """
-        scope = self.matrix.scope_for(self.segments_of(condition.text), scope)
-        return bool(scope.late_names_in(self.names_in(_in_braces(condition.text))))
-
-    def late_condition(self, node: ScalarNode, scope: Scope, report: DocumentReport) -> RuntimeString | None:
-        """Prepare a `when` condition for evaluation during the run, because it reads task outputs or matrix values.
-
-        Return None after an error.
-        """
-        text = self.scalar(
-            replace(node, text=_in_braces(node.text)), scope, report, SpecialValues.LATE | SpecialValues.TEXT
-        ).text
-        return text if isinstance(text, RuntimeString) else None
-
-    def entries(
-        self, node: MapNode | None, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
-    ) -> dict[str, ScopedParameter]:
-        """Render the templates in a `with` mapping, and return the parameters that it sets, by name.
-
-        Null values are skipped. `origin` says where the parameters are set. With `is_binding`, a nested `with` cannot
-        override them. For example, a value that a caller passes to an action wins over the `with` of its steps.
-        """
-        found: dict[str, ScopedParameter] = {}
-        self._refuse_own_git(node, report)
-        if node is None:
-            return found
-        for name, item in node.entries.items():
-            if is_null(item):
-                continue
-            found[name] = self._entry(item, scope, report, origin, is_binding=is_binding)
-        return found
-
-    def _entry(
-        self, node: Node, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
-    ) -> ScopedParameter:
-        value, is_known = self.value(
-            node, scope, report, SpecialValues.LATE | SpecialValues.SECRET | SpecialValues.TEXT
-        )
-        foreign = self.scripts.foreign_in(node, scope, report, is_strict=self.is_strict)
-        has_commit_text = any(self._commit_texts(node, scope))
-        input_name = next((name for _, name in self._input_texts(node, scope)), "")
-        return ScopedParameter(
-            value,
-            origin,
-            is_binding=is_binding,
-            is_unknown=not is_known,
-            is_free_text=has_commit_text,
-            foreign=foreign,
-            input_text=input_name,
-            is_from_git=self.reads_git(node, scope),
-        )
-
-    def _refuse_own_git(self, with_: MapNode | None, report: DocumentReport) -> None:
-        if self.git is not None and with_ is not None and GIT in with_.entries:
-            self.refuse_git_parameter(with_.keys[GIT], report)
-
-    def refuse_git_parameter(self, at: SourcePosition, report: DocumentReport) -> None:
-        """Report an error for a parameter named `git`, which would hide the commit's `.git` value from templates."""
-        message = f"a parameter cannot be named '{GIT}' in the run of a commit: '.{GIT}' is the Git context"
-        report.error(at, "hidden-name", message, "rename it")
-
-    def defaults(
-        self, node: MapNode | None, given: Scope, report: DocumentReport, origin: str, inputs: Node | None = None
-    ) -> Scope:
-        """Return the `given` parameters, extended with the default values from a file's `with` mapping, `node`.
-
-        The template of a default value can read the given parameters and the defaults that precede it. `inputs` is the
-        file's `inputs` node, which serves only as the position of an error.
-        """
-        entries = dict(given.entries)
-        if self.git is not None:
-            if GIT in entries or GIT in (given.declared or ()):
-                self.refuse_git_parameter(inputs or NOT_IN_THE_DOCUMENT, report)
-            self._refuse_own_git(node, report)
-            entries[GIT] = self.git
-        scope = replace(given, entries=entries)  # shares `entries`, so it sees each default that the loop adds
-        written = {} if node is None else node.entries
-        for name, item in written.items():
-            is_within_limit = len(entries) <= limits.PARAMETERS_MAX  # otherwise `check_names` reports an error below
-            if name not in entries and not is_null(item) and is_within_limit:
-                entries[name] = self._entry(item, scope, report, origin)
-        check_names(scope, report, node)
-        return scope
-
-    def with_time(self, root: MapNode, with_: MapNode | None, given: Scope) -> Scope:
-        """Return the scope `given` with `.schedule` added: the date and time that the run is for.
-
-        The scope is returned unchanged if the file `root` never reads `.schedule`, or has a parameter called
-        `schedule`.
-        """
-        if id(root) not in self._reads_time:
-            self._reads_time[id(root)] = reads_schedule(root)
-        is_read = self._reads_time[id(root)]
-        self.is_dated |= is_read
-        if _is_parameter(SCHEDULE, with_, given) or not is_read:
-            return given
-        return given.with_entries({SCHEDULE: schedule_parameter(self.time, is_latest=self.is_latest)})
-
-    def with_upstream(self, root: MapNode, with_: MapNode | None, given: Scope) -> Scope:
-        """Return the scope `given` with `.after` added, if the file `root` reads it and has no such parameter."""
-        if self.upstream is None or _is_parameter(AFTER, with_, given):
-            return given
-        is_read = any(isinstance(one, ScalarNode) and may_read_upstream(one.text) for one in walk_nodes(root))
-        return given.with_entries({AFTER: self.upstream}) if is_read else given
+    # --- inspecting templates without rendering them ---
 
     def names_in(self, text: str) -> frozenset[str]:
         """Return the names that a template uses, including optional ones. An invalid template has none."""
         try:
-            template = self._template(text)
+            template = self._parse(text)
         except TemplateError:
             return frozenset()
         return template.names | template.optional
@@ -543,13 +599,15 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def reads(self, name: str, condition: Node | None) -> bool:
         """Return whether the value of a `when` key reads `name`."""
         nodes = walk_nodes(condition) if condition else ()
-        return any(isinstance(one, ScalarNode) and name in self.names_in(_in_braces(one.text)) for one in nodes)
+        return any(isinstance(child, ScalarNode) and name in self.names_in(_in_braces(child.text)) for child in nodes)
 
     def reads_git(self, node: Node | None, scope: Scope, *, is_condition: bool = False) -> bool:
         """Return whether a template in `node` reads the Git context, directly or through a parameter."""
         if self.git is None or node is None:
             return False
-        texts = (one.text for one in walk_nodes(node) if isinstance(one, ScalarNode) and one.kind is ScalarKind.TEXT)
+        texts = (
+            child.text for child in walk_nodes(node) if isinstance(child, ScalarNode) and child.kind is ScalarKind.TEXT
+        )
         templates = map(_in_braces, texts) if is_condition else filter(is_template, texts)
         return scope.reads_git(name for text in templates for name in self.names_in(text))
 
@@ -559,66 +617,18 @@ class Renderer(Mutable, kw_only=False, dict=True):
         Any other template can be passed too. Return () if its syntax is invalid.
         """
         try:
-            return self._template(_in_braces(condition)).segments
+            return self._parse(_in_braces(condition)).segments
         except TemplateError:
             return ()
 
-    def parameters(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
-        """Convert the parameters in `scope` to the form in which a plan's steps store them, sorted by name.
-
-        The result is cached, so steps with the same scope share it.
-        """
-        made = self._parameters.get(id(scope.entries))
-        if made is None or made.entries is not scope.entries:  # an `id` is unique only among live objects
-            made = _ParametersOfSteps(scope.entries, self._plan_parameters(scope, report, at), secret_texts_in(scope))
-            self._parameters[id(scope.entries)] = made
-        return made.written
-
-    def hide_secrets(self, step: Step, scope: Scope) -> Step:
-        """Return `step` with its secret variables and parameters replaced by references to named secrets, so that the
-        plan holds no secret values.
-
-        The caller must already have called `parameters` for `scope`.
-        """
-        return self.secrets.hide(step, self._parameters[id(scope.entries)].secret)
-
-    def _plan_parameters(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
-        """Convert the known parameters of `scope`, except the built-in `.git`, `.matrix`, `.after` and `.schedule`."""
-        parameters = []
-        try:
-            for name, entry in sorted(scope.entries.items()):
-                is_context = entry is self.git or entry is self.matrix.parameter or entry is self.upstream
-                is_time = name == SCHEDULE and has_time(scope)
-                if entry.is_unknown or is_context or is_time:
-                    continue
-                parameter = Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin)
-                parameters.append(masked_parameter(parameter, entry.value))
-        except TemplateError as error:
-            report.error(at, error.code, error.message, error.hint)
-            return ()
-        return tuple(parameters)
-
-    def _lone_value(
-        self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
-    ) -> tuple[Value, bool]:
-        """Render one string as (value, is_known). If it consists of a single expression, the value keeps its type."""
-        try:
-            template = self._template(node.text)
-            if special := self._special_text(node, template, scope, report, may_have):
-                return special.text, not special.is_unknown
-            if template.expression is not None:
-                return value_of_expression(template.expression, scope.values, self.fuel), True
-            return render(template, scope.values, self.fuel), True
-        except TemplateError as error:
-            self._unknown_text(node, scope, report, error)
-            return "", False
-
-    def _template(self, text: str) -> Template:
+    def _parse(self, text: str) -> Template:
         if text not in self._templates:
             self._templates[text] = parse_template(text, self.fuel)
         return self._templates[text]
 
-    def _special_text(
+    # --- templates that cannot be rendered plainly ---
+
+    def _render_special_cases(
         self, node: ScalarNode, template: Template, scope: Scope, report: DocumentReport, may_have: SpecialValues
     ) -> ScalarNode | None:
         """Handle the cases in which a template needs more than plain rendering, in this order:
@@ -635,29 +645,20 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if problems:
             for problem, hint in problems:
                 report.error(node, "unknown-fact", problem, hint)
-            return _unknown(node)
+            return _placeholder(node)
         if SpecialValues.TEXT not in may_have:
             self.refuse_input_text(node, scope, report)
         scope = self.matrix.scope_for(template.segments, scope)
         if late := scope.late_names_in(names):
             if SpecialValues.LATE in may_have:
-                return self._late_text(node, template, late, scope, report)
+                return self._render_late(node, template, late, scope, report)
             return self._refuse_late_values(node, template, late, scope, report)
         if secret := scope.secret_names_in(names):
             if SpecialValues.SECRET in may_have:
-                text = self._secret_text(node, template, secret, scope, report)
+                text = self._render_secret(node, template, secret, scope, report)
                 return replace(node, text=text or "", is_unknown=text is None)
             return _refuse_secrets(node, secret, report)
         return None
-
-    def _refuse_late_values(
-        self, node: ScalarNode, template: Template, late: frozenset[str], scope: Scope, report: DocumentReport
-    ) -> ScalarNode:
-        """Handle a template that reads the runtime values `late` in a key that allows none. Return a placeholder."""
-        # A template that reads only matrix values is no error if it can be rendered later, once for each job.
-        if not self.matrix.defer(late, scope):
-            report.error(node, "late-value", *_too_late(template, late, scope))
-        return _unknown(node)
 
     def _problems_of_built_ins(self, template: Template, names: frozenset[str], scope: Scope) -> list[tuple[str, str]]:
         """Return a message and a hint for each invalid use of `.git`, `.schedule` or `.after` in `template`."""
@@ -670,16 +671,13 @@ class Renderer(Mutable, kw_only=False, dict=True):
             problems += problems_of_upstream(template.segments)
         return problems
 
-    def _late_text(
+    def _render_late(
         self, node: ScalarNode, template: Template, late: frozenset[str], scope: Scope, report: DocumentReport
     ) -> ScalarNode:
-        """Defer a template that reads values known only during the run, such as another task's outputs.
+        """Turn a template that reads late values into a `RuntimeString`. After an error, return a placeholder.
 
-        Return a copy of `node` that stores the template together with the current values of its other parameters, so
-        that the template can be evaluated later. After an error, return a placeholder node that is marked as unknown.
-
-        `late` has the names of the runtime values that the template reads: built-in ones (`LATE_NAMES`), and parameters
-        that are themselves runtime expressions. `scope.late` lists the outputs and matrix variables that exist.
+        `late` has the names of those values: built-in ones (`LATE_NAMES`), and parameters that are themselves runtime
+        expressions. `scope.late` lists the outputs and matrix variables that exist.
 
         Three things can be wrong, and the first that applies decides the report:
 
@@ -687,7 +685,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         2. The template also reads a secret.
         3. There are `problems` with the runtime values, such as an output that does not exist.
         """
-        unknown = _unknown(node)
+        placeholder = _placeholder(node)
         problems: list[tuple[str, str]] = []
         if scope.late is not None and late & LATE_NAMES:
             problems = list(problems_of(template, scope.late))
@@ -695,21 +693,31 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if missing:
             for message, hint in problems:  # they may be the cause, as when `.needs.a-b` subtracts the parameter `b`
                 report.warn(node, "late-value", message, hint)
-            return self._report_missing(node, unknown, template.names - late, scope, report)
+            self._report_missing(node, template.names - late, scope, report)
+            return placeholder
         if scope.secret_names_in(template.names | template.optional):
             # If the only late value is a listed matrix, a later pass knows it, and can combine it with the secret.
             if not self.matrix.defer(late, scope):
                 message = "a template cannot combine a secret parameter with a runtime expression"
                 report.error(node, "secret-value", message, "build the string in a step")
-            return unknown
+            return placeholder
         for message, hint in problems:
             report.error(node, "late-value", message, hint)
         used = [name for name in sorted(template.names | template.optional) if name in scope.entries]
         if problems or any(scope.entries[name].is_unknown for name in used):
-            return unknown
+            return placeholder
         return _with_captured_parameters(node, template, used, scope)
 
-    def _secret_text(
+    def _refuse_late_values(
+        self, node: ScalarNode, template: Template, late: frozenset[str], scope: Scope, report: DocumentReport
+    ) -> ScalarNode:
+        """Handle a template that reads the runtime values `late` in a key that allows none. Return a placeholder."""
+        # A template that reads only matrix values is no error if it can be rendered later, once for each job.
+        if not self.matrix.defer(late, scope):
+            report.error(node, "late-value", *_too_late_error(template, late, scope))
+        return _placeholder(node)
+
+    def _render_secret(
         self, node: ScalarNode, template: Template, secret: frozenset[str], scope: Scope, report: DocumentReport
     ) -> str | None:
         """Render a template that reads the secret parameters named in `secret`. Return None after an error.
@@ -730,41 +738,27 @@ class Renderer(Mutable, kw_only=False, dict=True):
             return str(text)  # turns a `SecretText`, which is a subclass of `str`, into a plain string
         return text
 
-    def _unknown_text(self, node: ScalarNode, scope: Scope, report: DocumentReport, error: TemplateError) -> ScalarNode:
-        """Handle a template that failed to render: report `error`, and return the node marked as having an unknown
-        value.
-
-        Expected failures are not reported, such as that of a well-formed template in a skipped step.
-        """
-        unknown = _unknown(node)
+    def _report_failure(self, node: ScalarNode, scope: Scope, report: DocumentReport, error: TemplateError) -> None:
+        """Report a template that failed to render. In a skipped step, only its syntax and size must be valid."""
         has_valid_syntax = node.text in self._templates  # only a template that was parsed is cached
         if scope.is_skipped and has_valid_syntax and error.code != "template-too-large":
-            return unknown  # the step is skipped and the template's syntax is valid, so the failure does not matter
-        if error.code != "missing-parameter":
+            return
+        if error.code == "missing-parameter":
+            self._report_missing(node, self._parse(node.text).names, scope, report, reason=error.message)
+        else:
             report.error(node, error.code, error.message, error.hint or "correct the template")
-            return unknown
-        return self._report_missing(node, unknown, self._template(node.text).names, scope, report, reason=error.message)
 
     def _report_missing(
-        self,
-        node: ScalarNode,
-        unknown: ScalarNode,
-        names: frozenset[str],
-        scope: Scope,
-        report: DocumentReport,
-        *,
-        reason: str = "",
-    ) -> ScalarNode:
-        """Report the parameters in `names` that a template needs but that have no value.
-
-        Return `unknown`, the placeholder for the unrendered template.
+        self, node: ScalarNode, names: frozenset[str], scope: Scope, report: DocumentReport, *, reason: str = ""
+    ) -> None:
+        """Report the parameters in `names` that the template in `node` needs but that have no value.
 
         A missing parameter is not an error in a skipped step, nor in lint if a run could still supply it.
 
         If every parameter exists, and only a part of one is missing, such as a key, the message is `reason`.
         """
         if scope.is_skipped or any(scope.entries[name].is_unknown for name in names if name in scope.entries):
-            return unknown
+            return
         missing = sorted(names - scope.entries.keys())
         other_tool_hint = hint_for_template(node.text) if missing else None
         may_run_supply_them = scope.is_root and not self.is_strict and all(map(scope.may_take, missing))
@@ -773,13 +767,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
             if other_tool_hint is not None and "${{" not in node.text:  # `check_texts` already reported `${{ … }}`
                 message = f"'{shortened(node.text, 60)}' uses a variable of another CI tool"
                 report.warn(node, "foreign-name", message, other_tool_hint)
-            return unknown
-        subject = _describe_missing(missing) if missing else reason
-        known = f"; the known parameters are {_listed(sorted(scope.entries))}" if scope.entries else ""
-        hint = _hint_with_guesses(missing, scope) if other_tool_hint is None else other_tool_hint
+            return
+        message = message_for_missing(missing, scope, reason)
+        hint = hint_for_missing(missing, scope) if other_tool_hint is None else other_tool_hint
         note = report.error if self.is_strict else report.warn
-        note(node, "missing-parameter", f"{subject}{known}", hint)
-        return unknown
+        note(node, "missing-parameter", message, hint)
 
 
 def with_each_service(settings: MapNode, change: Callable[[MapNode], MapNode]) -> MapNode:
@@ -792,7 +784,7 @@ def with_each_service(settings: MapNode, change: Callable[[MapNode], MapNode]) -
         case ListNode():
             services = replace(services, items=tuple(map(changed, services.items)))
         case MapNode():
-            services = replace(services, entries={name: changed(one) for name, one in services.entries.items()})
+            services = replace(services, entries={name: changed(service) for name, service in services.entries.items()})
         case _:
             return settings
     return replace(settings, entries={**settings.entries, "services": services})
@@ -804,7 +796,7 @@ def _is_parameter(name: str, with_: MapNode | None, given: Scope) -> bool:
     return with_ is not None and name in with_.entries
 
 
-def _unknown(node: ScalarNode) -> ScalarNode:
+def _placeholder(node: ScalarNode) -> ScalarNode:
     """Return a placeholder for a template that cannot be rendered: a copy of `node` that is marked as unknown and shows
     the template as `<…>`.
     """
@@ -817,7 +809,7 @@ def _refuse_secrets(node: ScalarNode, secret: frozenset[str], report: DocumentRe
     message = f"the parameter '{name}' is secret, but anyone who can see a run could read it here"
     hint = f"read ${variable_of(name)} in the step, or use it in 'env', 'with' or 'settings'"
     report.error(node, "secret-value", message, hint)
-    return _unknown(node)
+    return _placeholder(node)
 
 
 def _with_captured_parameters(node: ScalarNode, template: Template, used: Sequence[str], scope: Scope) -> ScalarNode:
@@ -830,13 +822,7 @@ def _with_captured_parameters(node: ScalarNode, template: Template, used: Sequen
     return replace(node, text=runtime_string(node.text, late_parameters, known_parameters))
 
 
-def _describe_missing(missing: Sequence[str]) -> str:
-    if len(missing) == 1:
-        return f"the parameter '{missing[0]}' has no value"
-    return f"the parameters {_listed(missing)} have no values"
-
-
-def _too_late(template: Template, late: frozenset[str], scope: Scope) -> tuple[str, str]:
+def _too_late_error(template: Template, late: frozenset[str], scope: Scope) -> tuple[str, str]:
     """Return the error message and hint for a runtime expression in a key that is read during planning."""
     other_names = late - {MATRIX}
     name = min(other_names) if other_names else min(late)  # blame `.matrix` only if it is the only runtime value
@@ -850,43 +836,3 @@ def _too_late(template: Template, late: frozenset[str], scope: Scope) -> tuple[s
 
 def _in_braces(condition: str) -> str:
     return condition if is_template(condition) else "{{" + condition + "}}"
-
-
-def _hint_with_guesses(missing: Sequence[str], scope: Scope) -> str:
-    """Return the hint for the missing parameters, extended with guesses at what the author meant by the first one."""
-    hint = _hint_for_missing(missing, scope)
-    if not missing:
-        return hint
-    if missing[0][:1].isupper():  # probably a Go template for another program, such as `{{.Id}}`
-        hint = f"{hint}; for literal braces write {{% raw %}}…{{% endraw %}}"
-    near = closest_match(missing[0], scope.entries)
-    return hint if near is None else f"did you mean '{near}'? otherwise {hint}"
-
-
-def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
-    """Return a hint on how to provide the missing parameters."""
-    if GIT in missing:
-        return "'.git' is the Git context only in files in .pistage/; elsewhere it is a parameter that needs a value"
-    if AFTER in missing:
-        return "'.after' is set only in runs that 'after' starts; add | default(…), or pass a parameter of that name"
-    if SCHEDULE in missing:
-        return f"{SCHEDULE_HINT}; a parameter of that name needs a value"
-    undeclared = [name for name in missing if not scope.may_take(name)]
-    if undeclared:
-        return f"declare '{shortened(undeclared[0], 40)}' in 'inputs', or derive it from inputs in 'with'"
-    name = shortened(missing[0], 40) if missing else ""  # empty if only a part of a supplied value is missing
-    if scope.is_root:
-        how = "pass it to the run"
-        if name:
-            how += f": --with {name}=…"
-    else:
-        how = "pass it in the 'with' beside 'dep' or 'call'"
-    if scope.declared is not None:
-        return f"{how}, or give the input a 'default', or make it 'required'"
-    return f"{how}, or set it in 'with'" if scope.is_root else how
-
-
-def _listed(names: Iterable[str]) -> str:
-    names = list(names)
-    more = f" and {len(names) - 20} more" if len(names) > 20 else ""
-    return ", ".join(f"'{shortened(name, 40)}'" for name in names[:20]) + more

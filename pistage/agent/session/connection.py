@@ -1,5 +1,9 @@
 """The agent's session: one WebSocket connection to the leader, reconnected for as long as the agent runs.
 
+The agent connects to any master and sends `Hello`. The leader answers with `Welcome`, which starts the session. Other
+masters redirect the agent to the leader, or relay the session. When the session ends, the agent connects again, unless
+the masters have retired it: dismissed it for good.
+
 This module handles addresses, backoff, heartbeats and timeouts. The `SessionOwner` supplies the hello message and
 handles incoming messages.
 """
@@ -12,7 +16,7 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from http import HTTPStatus
 from types import SimpleNamespace
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import aiohttp
 from yarl import URL
@@ -51,7 +55,7 @@ _DIAL_TIMEOUT_S = 5.0  # a master may have to wait for an election before respon
 _CONNECT_TIMEOUT_S = 2.0
 _WELCOME_TIMEOUT_S = 10.0  # the master responds once the agent's registration is committed
 _BEATS_MISSED_MAX = 3  # after this many missed responses, the leader may have changed
-_DENIED_RETRY_S = 30.0
+_DENIED_RETRY_S = 30.0  # a rejected token stays invalid until an administrator intervenes
 _COMPRESSED_BYTES_MIN = 256  # smaller frames are not worth compressing
 
 _LINK_ERRORS = (aiohttp.ClientError, OSError, TimeoutError, PistageError)
@@ -100,12 +104,6 @@ class SessionOwner(Protocol):
         """
 
 
-class _RedirectedError(Exception):
-    def __init__(self, location: str) -> None:
-        super().__init__(location)
-        self.location = location
-
-
 class MasterSession:
     """Maintains the agent's session with the leader. Logs are compressed with `codec` if the leader supports it."""
 
@@ -152,50 +150,39 @@ class MasterSession:
                 self._clock.close()
 
     async def _reconnect(self, http: aiohttp.ClientSession) -> None:
-        """Try the configured masters in turn. If one names the master to try next (`hint`), try that one first."""
+        """Try the configured masters in turn. If one redirects the agent to another master, try that one first."""
         turn = 0
         backoff = BackoffDelay(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
-        hint: URL | None = None
+        redirect: URL | None = None
         while True:
-            follows_hint = hint is not None
-            master = hint or self._masters[turn % len(self._masters)]
-            is_denied = False
-            try:
-                hint = await self._connect(http, master)
-            except _LINK_ERRORS as error:
-                hint = None
-                is_denied = _handshake_status(error) in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
-                self._note_failure(master, error, was_reached=is_denied or self.is_connected)
-            finally:
-                was_connected, self.is_connected = self.is_connected, False
+            was_redirected = redirect is not None
+            end = await self._try_master(http, redirect or self._masters[turn % len(self._masters)])
             if self.retirement:
                 return
-            if hint is None:
+            redirect = end.redirect
+            if redirect is None:
                 turn += 1
-            if was_connected:
+            if end.had_session:
                 backoff.reset()
-            elif hint is not None and not follows_hint:
+            elif redirect is not None and not was_redirected:
                 continue  # follow one redirect immediately, but back off on a chain
-            # A rejected token stays invalid until an administrator intervenes, so retry slowly.
-            await asyncio.sleep((_DENIED_RETRY_S if is_denied else backoff.delay_s) * self._random.uniform(0.5, 1.0))
+            delay_s = _DENIED_RETRY_S if end.is_denied else backoff.delay_s
+            await asyncio.sleep(delay_s * self._random.uniform(0.5, 1.0))
             if turn % len(self._masters) == 0:  # back off only after a full round: the next master may be the leader
                 backoff.increase()
 
-    def _note_failure(self, master: URL, error: Exception, *, was_reached: bool) -> None:
-        """Log a failed connection, and record if it shows that the agent is retired or cannot reach the leader."""
-        if _handshake_status(error) == HTTPStatus.GONE:
-            self.retirement = "this single-task agent is retired, and needs a new join token"
-        remedy = ""
-        if master not in self._masters and not was_reached:
-            self._unreachable_leader = str(master.origin())
-            remedy = "; while it leads, the others relay the session"
-        self._warn_once(f"no session with {master}: {self._access.explain(error)}{remedy}")
-
-    def _warn_once(self, text: str) -> None:
-        """Log a warning unless it repeats the previous one, so that a disconnected agent does not fill the disk."""
-        if text != self._last_warning and not self.retirement:
-            log.warning(text)
-        self._last_warning = text
+    async def _try_master(self, http: aiohttp.ClientSession, master: URL) -> _ConnectionEnd:
+        """Connect to `master`, and return how the connection has ended. A connection error is logged, not raised."""
+        try:
+            redirect = await self._connect(http, master)
+        except _LINK_ERRORS as error:
+            is_denied = _handshake_status(error) in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
+            self._note_failure(master, error, was_reached=is_denied or self.is_connected)
+            return _ConnectionEnd(had_session=self.is_connected, is_denied=is_denied)
+        else:
+            return _ConnectionEnd(had_session=self.is_connected, redirect=redirect)
+        finally:
+            self.is_connected = False
 
     async def _connect(self, http: aiohttp.ClientSession, master: URL) -> URL | None:
         """Connect to `master`, and exchange messages until the connection ends.
@@ -218,18 +205,18 @@ class MasterSession:
                 raise PistageError(Code.UNAVAILABLE, "it closed the session without an answer")
             match unpack_message(first.data):
                 case Welcome(protocol=protocol) as welcome if protocol == PROTOCOL:
-                    return await self._talk(socket, master, welcome, sent_s)
+                    return await self._run_session(socket, master, welcome, sent_s)
                 case Welcome(protocol=protocol):
                     raise PistageError(Code.INVALID, f"it speaks protocol version {protocol}, this agent {PROTOCOL}")
                 case Goodbye(is_taken=True, reason=reason):
                     self._owner.id_taken(reason)
                     return master
                 case Goodbye() as goodbye:
-                    return self._dismissed(master, goodbye)
+                    return self._handle_goodbye(master, goodbye)
                 case other:
                     raise PistageError(Code.INVALID, f"it answered with {type(other).__name__} instead of Welcome")
 
-    async def _talk(
+    async def _run_session(
         self, socket: aiohttp.ClientWebSocketResponse, master: URL, welcome: Welcome, sent_s: float
     ) -> URL | None:
         """Run an accepted session until it ends, and return the master to try next if the leader has named one."""
@@ -252,23 +239,29 @@ class MasterSession:
             log.warning("this agent is connected, but %s", welcome.note)
         self._clock.observe(sent_s, welcome.heard_at, welcome.answered_at)
         await self._owner.welcomed(welcome, sent_s=sent_s)
+        return await self._exchange_messages(socket, master, welcome, send)
+
+    async def _exchange_messages(
+        self, socket: aiohttp.ClientWebSocketResponse, master: URL, welcome: Welcome, send: Send
+    ) -> URL | None:
+        """Run the reader and the senders until one of them ends. Return the master to try next, if one was named."""
         heartbeats = _Heartbeats(welcome.heartbeat_s, self._clock)
         silence_s = min(welcome.lease_s, _BEATS_MISSED_MAX * welcome.heartbeat_s)
-        jobs: list[Awaitable[URL | None]] = [self._read(socket, master, silence_s, heartbeats)]
-        jobs += [_without_hint(job) for job in (heartbeats.run(send, self._is_idle), *self._owner.pumps(send))]
+        reading = self._read(socket, master, silence_s, heartbeats)
+        senders = (heartbeats.run(send, self._is_idle), *self._owner.pumps(send))
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(_ending(job)) for job in jobs]
+            reader = group.create_task(_result_or_link_error(reading))
+            tasks = [reader, *(group.create_task(_result_or_link_error(_run_sender(sender))) for sender in senders)]
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in tasks:
                 task.cancel()
-        ending = next(iter(done)).result()
-        if isinstance(ending, Exception):
-            raise ending
-        # If a job other than the reader ended first, the agent left on purpose, to register again.
-        reader = tasks[0]
+        result = next(iter(done)).result()
+        if isinstance(result, Exception):
+            raise result
+        # If a sender ended first, the agent left on purpose, to register again.
         if reader in done and not self.retirement:
             log.warning("master=%s session ended", master)
-        return ending
+        return result
 
     async def _read(
         self, socket: aiohttp.ClientWebSocketResponse, master: URL, silence_s: float, heartbeats: _Heartbeats
@@ -285,17 +278,48 @@ class MasterSession:
                         self._clock.observe(sent_s, ack.heard_at, ack.answered_at)
                         self._owner.answered(sent_s)
                 case Goodbye() as goodbye:
-                    return self._dismissed(master, goodbye)
+                    return self._handle_goodbye(master, goodbye)
                 case Welcome() | Hello() | AgentHeartbeat():
                     raise PistageError(Code.INVALID, "it sent an unexpected message")
                 case message:
                     self._owner.received(message)  # type: ignore[arg-type]  # the socket carries ToAgent only
 
-    def _dismissed(self, master: URL, goodbye: Goodbye) -> URL | None:
+    def _handle_goodbye(self, master: URL, goodbye: Goodbye) -> URL | None:
+        """Note why the master has closed the session, and return the leader if it has named one."""
         if goodbye.is_final:
             self.retirement = goodbye.reason
         self._warn_once(f"{master} closed the session: {goodbye.reason}")
         return URL(goodbye.leader).origin() if goodbye.leader else None
+
+    def _note_failure(self, master: URL, error: Exception, *, was_reached: bool) -> None:
+        """Log a failed connection, and record if it shows that the agent is retired or cannot reach the leader."""
+        if _handshake_status(error) == HTTPStatus.GONE:
+            self.retirement = "this single-task agent is retired, and needs a new join token"
+        remedy = ""
+        if master not in self._masters and not was_reached:
+            self._unreachable_leader = str(master.origin())
+            remedy = "; while it leads, the others relay the session"
+        self._warn_once(f"no session with {master}: {self._access.explain(error)}{remedy}")
+
+    def _warn_once(self, text: str) -> None:
+        """Log a warning unless it repeats the previous one, so that a disconnected agent does not fill the disk."""
+        if text != self._last_warning and not self.retirement:
+            log.warning(text)
+        self._last_warning = text
+
+
+class _ConnectionEnd(NamedTuple):
+    """How a connection to one master has ended."""
+
+    had_session: bool  # the master had accepted the agent
+    redirect: URL | None = None  # the master to try next, if this one has named any
+    is_denied: bool = False  # the master has rejected the agent's credentials
+
+
+class _RedirectedError(Exception):
+    def __init__(self, location: str) -> None:
+        super().__init__(location)
+        self.location = location
 
 
 class _Heartbeats:
@@ -304,13 +328,13 @@ class _Heartbeats:
     def __init__(self, interval_s: float, clock: AgentClock) -> None:
         self._interval_s = interval_s
         self._clock = clock
-        self._sent: dict[int, float] = {}
+        self._sent_at_by_number: dict[int, float] = {}
 
     async def run(self, send: Send, is_idle: Callable[[], bool]) -> None:
         number = 0
         while True:
             number += 1
-            self._sent[number] = boottime_s()
+            self._sent_at_by_number[number] = boottime_s()
             await send(AgentHeartbeat(number=number, clock_offset_ms=self._clock.offset_ms, is_idle=is_idle()))
             await asyncio.sleep(self._interval_s)
 
@@ -319,8 +343,8 @@ class _Heartbeats:
 
         Its send time and those of earlier heartbeats are then discarded.
         """
-        at = self._sent.get(number)
-        self._sent = {later: then for later, then in self._sent.items() if later > number}
+        at = self._sent_at_by_number.get(number)
+        self._sent_at_by_number = {later: then for later, then in self._sent_at_by_number.items() if later > number}
         return at
 
 
@@ -337,13 +361,13 @@ def _handshake_status(error: Exception) -> int | None:
     return error.status if isinstance(error, aiohttp.WSServerHandshakeError) else None
 
 
-async def _without_hint(job: Awaitable[None]) -> URL | None:
-    """Await a job that never names a master to try next, and give it the same result type as `_read`."""
-    await job
+async def _run_sender(sender: Awaitable[None]) -> URL | None:
+    """Await `sender`, and give it the same result type as `_read`. A sender never names a master to try next."""
+    await sender
     return None
 
 
-async def _ending(job: Awaitable[URL | None]) -> URL | Exception | None:
+async def _result_or_link_error(job: Awaitable[URL | None]) -> URL | Exception | None:
     """Await `job` and return its result.
 
     A connection error is returned instead of raised, so that the calling task group does not wrap it in an

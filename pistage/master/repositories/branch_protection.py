@@ -60,27 +60,23 @@ async def fetch_branch_protection(
 ) -> BranchProtection:
     """Ask the Git provider as `check_protection` does, but record nothing. Call this after listing the refs."""
     async with replica.reader.snapshot() as snapshot:
-        known = await repository_queries.commits_of_heads(snapshot, repository.id)
-        stored = await suspension_queries.protection(snapshot, repository.id)
-        if seen is None:
-            seen = known
-        bound = await _bound_branches(snapshot, repository, seen)
-    existing = {ref.removeprefix(BRANCHES) for ref in seen if ref.startswith(BRANCHES)}
+        recorded_commits = await repository_queries.commits_of_heads(snapshot, repository.id)
+        recorded_protection = await suspension_queries.protection(snapshot, repository.id)
+        current_commits = recorded_commits if seen is None else seen
+        bound = await _bound_branches(snapshot, repository, current_commits)
+    existing = {ref.removeprefix(BRANCHES) for ref in current_commits if ref.startswith(BRANCHES)}
     moved = set()
     if repository.has_heads:  # before the first poll has recorded the refs, no branch counts as moved
-        moved = {branch for branch in existing if known.get(BRANCHES + branch) != seen[BRANCHES + branch]}
-    not_protected = {branch for branch in stored if not stored[branch]}
-    is_down = False  # after an outage of the provider, the remaining branches are not asked about
-    is_awaited = False
+        moved = {name for name in existing if recorded_commits.get(BRANCHES + name) != current_commits[BRANCHES + name]}
+    lost_or_unknown = {branch for branch, is_protected in recorded_protection.items() if not is_protected}
+    branches = sorted({*moved, *bound, *lost_or_unknown} & existing)
+    answers = await _ask_provider(at_forge, branches)
+
     changes = {}
-    for branch in sorted({*moved, *bound, *not_protected} & existing):
-        before = stored.get(branch, False)  # a branch without a record was never protected
-        answer = None
-        try:
-            answer = None if is_down else await at_forge.fetch_protection(branch)
-        except PistageError as problem:
-            is_down = problem.code in TRANSIENT_CODES
-        after = _protection_after(before, answer, has_moved=branch in moved)
+    is_awaited = False
+    for branch in branches:
+        before = recorded_protection.get(branch, False)  # a branch without a record was never protected
+        after = _protection_after(before, answers.get(branch), has_moved=branch in moved)
         if after != before:
             changes[branch] = after
         is_awaited |= after is None
@@ -93,14 +89,26 @@ async def unprotected_branches(
     """Return a warning for each bound branch among `patterns` that has its rights without being protected."""
     if not repository.settings.forge:
         return []
-    known = await repository_queries.commits_of_heads(snapshot, repository.id)
-    stored = await suspension_queries.protection(snapshot, repository.id)
+    commits = await repository_queries.commits_of_heads(snapshot, repository.id)
+    ever_protected = await suspension_queries.protection(snapshot, repository.id)
     return [
         f"the Git provider does not report branch {branch} of {repository.name} as protected,"
         " so whoever can push has its rights"
-        for branch in await _bound_branches(snapshot, repository, known)
-        if branch not in stored and is_among(BRANCHES + branch, patterns, ())
+        for branch in await _bound_branches(snapshot, repository, commits)
+        if branch not in ever_protected and is_among(BRANCHES + branch, patterns, ())
     ]
+
+
+async def _ask_provider(at_forge: ForgeRepository, branches: Sequence[str]) -> dict[str, bool]:
+    """Return whether each branch is protected. A failed request leaves its branch out, and an outage all the rest."""
+    answers = {}
+    for branch in branches:
+        try:
+            answers[branch] = await at_forge.fetch_protection(branch)
+        except PistageError as error:
+            if error.code in TRANSIENT_CODES:
+                break
+    return answers
 
 
 def _protection_after(before: bool | None, answer: bool | None, *, has_moved: bool) -> bool | None:
@@ -121,7 +129,7 @@ async def _bound_branches(snapshot: Snapshot, repository: StoredRepository, refs
         *await repository_queries.bound_refs(snapshot, repository, "branches"),
         *repository.settings.token_branches,
     ]
-    named = sorted({one for one in patterns if not any(char in one for char in "*?[")})
-    wildcards = [one for one in patterns if one not in named]
+    named = sorted({pattern for pattern in patterns if not any(char in pattern for char in "*?[")})
+    wildcards = [pattern for pattern in patterns if pattern not in named]
     matched = sorted(ref.removeprefix(BRANCHES) for ref in refs if wildcards and is_among(ref, wildcards, ()))
     return list(dict.fromkeys([*named, *matched[-_BOUND_MAX:]]))

@@ -1,8 +1,13 @@
-"""The API route that downloads a snapshot of the state, either in one request or as a resumable transfer.
+"""The API route that downloads a snapshot of the state, which can take minutes to prepare.
 
-Every download has a transfer id, `INDEX-ID`, under which it keeps the snapshot from being deleted. A download in one
-request releases the snapshot however it ends. A resumable one gets the id in a header, repeats it in later requests,
-and releases the snapshot only after the last byte.
+There are three kinds of download:
+
+- A resumable download polls until the snapshot is ready, and can continue after a disconnect. Its first request has the
+  header `Pistage-Transfer: new`, and later requests repeat the transfer id from the response.
+- A plain download is one request, which waits until the snapshot is ready.
+- Clients older than 0.5.0 give up on a silent connection, so their plain download gets keepalive bytes while it waits.
+
+Every download has a transfer id, under which it keeps the snapshot from being deleted until it releases it.
 """
 
 from __future__ import annotations
@@ -43,10 +48,10 @@ OLDER_BACKUP_CLIENTS: Final = ("pistage/0.3.", "pistage/0.4.")
 # These clients cannot poll for a snapshot, and give up after 45 seconds of silence.
 _IMPATIENT_CLIENTS: Final = ("pistage/0.1.", "pistage/0.2.", *OLDER_BACKUP_CLIENTS)
 # Every snapshot starts with these bytes: https://www.sqlite.org/fileformat2.html#the_database_header
-_HEADER: Final = b"SQLite format 3\0\x10\0\1\1\0\x40\x20\x20"
+_SQLITE_HEADER: Final = b"SQLite format 3\0\x10\0\1\1\0\x40\x20\x20"
 _KEEPALIVE_S = 28.0
 # A transfer id: the Raft log index that the snapshot must cover, a dash, and a random id.
-_TRANSFER: Final = re.compile(r"(\d{1,19})-[0-9a-z]{26}")
+_TRANSFER_ID: Final = re.compile(r"(\d{1,19})-[0-9a-z]{26}")
 _RANGE: Final = re.compile(r"bytes=(\d{1,19})-")
 _POLL_S = 1.0
 
@@ -73,36 +78,76 @@ class SnapshotHandlers(Mutable, kw_only=False):
     SHA-256, the `ETag` is the SHA-256 of the hexadecimal SHA-256 of each MiB.""")
     async def snapshot(self, request: web.Request) -> web.StreamResponse:
         index = self.replica.applied_index
-        is_resumable = TRANSFER in request.headers
-        # The header is "new" in the first request of a resumable download, and the transfer id in later requests.
-        resumed = _TRANSFER.fullmatch(request.headers.get(TRANSFER, ""))
-        if resumed:
-            transfer = resumed.group()
-            index_at_start = int(resumed[1])
-            index = min(index, index_at_start)  # the client sent this index, and it may be ahead of this master
-            wait_s = _POLL_S
-        else:
-            self.refuse_unless_space()
-            transfer = f"{index}-{wire.new_id()}"
-            wait_s = 0.0  # the first request of a resumable download is answered at once
-        # A resumable download keeps its snapshot until the last byte is sent. Any other releases it in every case.
-        should_release = not is_resumable
+        if TRANSFER in request.headers:
+            return await self._resumable_download(request, index)
+        transfer = self._new_transfer(index)
         try:
-            if not is_resumable and request.headers.get("User-Agent", "").startswith(_IMPATIENT_CLIENTS):
+            if request.headers.get("User-Agent", "").startswith(_IMPATIENT_CLIENTS):
                 return await self._send_with_keepalive(request, index, transfer)
-            path = self.replica.reader.path
-            # Only a resumable download can poll. Any other waits without a limit until the snapshot is ready.
-            copy = await self.snapshots.prepare(path, index, transfer, wait_s=wait_s if is_resumable else None)
-            if isinstance(copy, SnapshotProgress):
-                pending = PendingSnapshot(done_bytes=copy.done_bytes, total_bytes=copy.total_bytes)
-                return http.answer(pending, status=202, headers={TRANSFER: transfer})
+            manifest = await self._wait_for_snapshot(index, transfer)
             await self._audit(request)
-            response = await self._send(request, copy, transfer if is_resumable else None)
-            should_release = True
-            return response
+            return await self._send(request, manifest, resumable_as=None)
         finally:
-            if should_release:
-                self.snapshots.release(transfer)
+            self.snapshots.release(transfer)
+
+    async def _resumable_download(self, request: web.Request, applied_index: int) -> web.StreamResponse:
+        """Answer one request of a resumable download. The snapshot is released only once its last byte is sent."""
+        if transfer_match := _TRANSFER_ID.fullmatch(request.headers[TRANSFER]):
+            transfer = transfer_match.group()
+            index = min(applied_index, int(transfer_match[1]))  # the client's index may be ahead of this master
+            wait_s = _POLL_S
+        else:  # the first request, which is answered at once
+            transfer = self._new_transfer(applied_index)
+            index = applied_index
+            wait_s = 0.0
+        snapshot = await self.snapshots.prepare(self.replica.reader.path, index, transfer, wait_s=wait_s)
+        if isinstance(snapshot, SnapshotProgress):
+            pending = PendingSnapshot(done_bytes=snapshot.done_bytes, total_bytes=snapshot.total_bytes)
+            return http.answer(pending, status=202, headers={TRANSFER: transfer})
+        await self._audit(request)
+        response = await self._send(request, snapshot, resumable_as=transfer)
+        self.snapshots.release(transfer)
+        return response
+
+    def _new_transfer(self, index: int) -> str:
+        """Return the transfer id for a new download, if the disk has space for a snapshot."""
+        self.refuse_unless_space()
+        return f"{index}-{wire.new_id()}"
+
+    async def _wait_for_snapshot(self, index: int, transfer: str) -> Manifest:
+        manifest = await self.snapshots.prepare(self.replica.reader.path, index, transfer)
+        assert isinstance(manifest, Manifest), "the wait has no limit"
+        return manifest
+
+    async def _send(self, request: web.Request, manifest: Manifest, *, resumable_as: str | None) -> web.StreamResponse:
+        """Stream a snapshot. Without the transfer id `resumable_as`, the file is followed by its SHA-256."""
+        response = web.StreamResponse(headers=freshness(self.masters))
+        has_trailer = resumable_as is None
+        start = 0
+        if resumable_as is not None:
+            response.headers.update({TRANSFER: resumable_as, "ETag": etag_of(manifest.sha256)})
+            start = _apply_range(request, response, manifest.size)
+        response.content_type = "application/octet-stream"
+        response.content_length = manifest.size - start + (TRAILER_BYTES if has_trailer else 0)
+        await http.begin(request, response)
+        digest = hashlib.sha256()
+
+        def read(number: int) -> bytes:
+            part = self.snapshots.part(manifest.index, number)
+            if has_trailer:
+                digest.update(part)
+            skipped = max(0, start - number * PART_BYTES)  # a resumed download may start inside its first part
+            return part[skipped:]
+
+        part_count = len(manifest.sha256)  # the manifest has one digest per part
+        try:
+            for number in range(start // PART_BYTES, part_count):
+                await response.write(await run_in_thread(read, number))
+        except PistageError as error:  # the copy expired while the client stalled
+            request.protocol.force_close()
+            raise ConnectionError(str(error)) from None
+        await response.write_eof(digest.digest() if has_trailer else b"")
+        return response
 
     async def _audit(self, request: web.Request) -> None:
         """Record the download in the audit log. Call this before sending, as a partial download also exposes data."""
@@ -112,28 +157,28 @@ class SnapshotHandlers(Mutable, kw_only=False):
     async def _send_with_keepalive(self, request: web.Request, index: int, transfer: str) -> web.StreamResponse:
         """Send a snapshot to a client older than 0.5.0, which gives up if the connection stays silent.
 
-        Every snapshot starts with the same bytes, `_HEADER`. While the snapshot is being prepared, one of these bytes
-        is sent every `_KEEPALIVE_S` seconds. The rest of the file follows once it is ready.
+        Every snapshot starts with `_SQLITE_HEADER`. While the snapshot is being prepared, one of these bytes is sent
+        every `_KEEPALIVE_S` seconds. The rest of the file follows once it is ready.
         """
         response = web.StreamResponse(headers={**freshness(self.masters), "X-Accel-Buffering": "no"})
-        sent = 0
+        header_bytes_sent = 0
         response.content_type = "application/octet-stream"
 
         async def keep_alive() -> None:
-            nonlocal sent
-            for byte in _HEADER:
+            nonlocal header_bytes_sent
+            for byte in _SQLITE_HEADER:
                 await asyncio.sleep(_KEEPALIVE_S)
                 await http.begin(request, response)
-                sent += 1
+                header_bytes_sent += 1
                 await response.write(bytes([byte]))
 
         try:
             async with running(keep_alive()):
-                path = await self._prepare_readable(request, index, transfer)
+                path = await self._prepare_for_older_client(request, index, transfer)
                 await self._audit(request)
             await http.begin(request, response)
             with path.open("rb") as file:
-                already_sent = file.read(sent)
+                already_sent = file.read(header_bytes_sent)
                 digest = hashlib.sha256(already_sent)
                 while part := await run_in_thread(file.read, PART_BYTES):
                     digest.update(part)
@@ -150,53 +195,22 @@ class SnapshotHandlers(Mutable, kw_only=False):
             await run_in_thread(lambda: private_copy.unlink(missing_ok=True))
         return response
 
-    async def _prepare_readable(self, request: web.Request, index: int, transfer: str) -> Path:
+    async def _prepare_for_older_client(self, request: web.Request, index: int, transfer: str) -> Path:
         """Return the path of a snapshot in which the client finds all logs and artifacts.
 
         `OLDER_BACKUP_CLIENTS` overlook the logs and artifacts of compacted runs, so they get a private copy in which
         these runs are expanded.
         """
-        copy = await self.snapshots.prepare(self.replica.reader.path, index, transfer)
-        assert isinstance(copy, Manifest), "the wait has no limit"
-        path = self.snapshots.path_of(copy.index)
+        manifest = await self._wait_for_snapshot(index, transfer)
+        path = self.snapshots.path_of(manifest.index)
         expanded = self.snapshots.private_path(transfer)
         if request.headers["User-Agent"].startswith(OLDER_BACKUP_CLIENTS):
-            with closing(self.snapshots.expand_in_batches(copy.index, expanded)) as batches:
+            with closing(self.snapshots.expand_in_batches(manifest.index, expanded)) as batches:
                 # Each `next` expands one batch of runs and returns its size, or the default 0 at the end. Without any
                 # batch, no copy is made and `path` stays as it is.
                 while await run_in_thread(next, batches, 0):
                     path = expanded
         return path
-
-    async def _send(self, request: web.Request, copy: Manifest, transfer: str | None) -> web.StreamResponse:
-        """Stream a snapshot. If `transfer` is None, the download is not resumable and ends with the file's SHA-256."""
-        response = web.StreamResponse(headers=freshness(self.masters))
-        has_trailer = transfer is None
-        start = 0
-        if transfer is not None:
-            response.headers.update({TRANSFER: transfer, "ETag": etag_of(copy.sha256)})
-            start = _apply_range(request, response, copy.size)
-        response.content_type = "application/octet-stream"
-        response.content_length = copy.size - start + (TRAILER_BYTES if has_trailer else 0)
-        await http.begin(request, response)
-        digest = hashlib.sha256()
-
-        def read(number: int) -> bytes:
-            part = self.snapshots.part(copy.index, number)
-            if has_trailer:
-                digest.update(part)
-            skipped = max(0, start - number * PART_BYTES)  # a resumed download may start inside its first part
-            return part[skipped:]
-
-        part_count = len(copy.sha256)  # the manifest has one digest per part
-        try:
-            for number in range(start // PART_BYTES, part_count):
-                await response.write(await run_in_thread(read, number))
-        except PistageError as error:  # the copy expired while the client stalled
-            request.protocol.force_close()
-            raise ConnectionError(str(error)) from None
-        await response.write_eof(digest.digest() if has_trailer else b"")
-        return response
 
 
 def _apply_range(request: web.Request, response: web.StreamResponse, size: int) -> int:
@@ -204,10 +218,10 @@ def _apply_range(request: web.Request, response: web.StreamResponse, size: int) 
 
     The range applies if `If-Range` equals the response's `ETag`, and the range starts inside the file.
     """
-    asked = _RANGE.fullmatch(request.headers.get("Range", ""))
-    if asked is None or request.headers.get("If-Range") != response.headers["ETag"]:
+    range_match = _RANGE.fullmatch(request.headers.get("Range", ""))
+    if range_match is None or request.headers.get("If-Range") != response.headers["ETag"]:
         return 0
-    start = int(asked[1])
+    start = int(range_match[1])
     if start >= size:
         return 0
     response.set_status(206)

@@ -1,4 +1,8 @@
-"""Generates the starter `.pistage/ci.yaml` for `pistage init` from the build files at the root of a project."""
+"""Generates the starter `.pistage/ci.yaml` for `pistage init` from the build files at the root of a project.
+
+A marker file shows which tool a project uses, and a `Recipe` has the image and the commands for that tool. For example,
+`go.mod` selects `recipes.go`, and gives a task named "go". `top` is always the project's root directory.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.cli.local import recipes
 from pistage.cli.local.python_dependencies import Read
@@ -40,45 +44,60 @@ class StarterTask:
         return _has_line(top, self.marker, self.has)
 
 
-#: Task name, marker file, `has` pattern and recipe. For each task name, the first matching row is used.
-_Row = tuple[str, str, str, Recipe | Callable[[Read], Recipe]]
-_ROWS: Final[tuple[_Row, ...]] = (
-    ("python", "uv.lock", "", recipes.uv),
-    ("python", "poetry.lock", "", recipes.poetry),
-    ("python", "pyproject.toml", r"\[tool\.poetry[].]", recipes.poetry),
-    ("python", "pyproject.toml", r"\[(project|build-sys)", recipes.pip),
-    ("python", "setup.py", "", recipes.pip),
-    ("python", "requirements.txt", "", partial(recipes.pip, is_package=False)),
-    ("node", "pnpm-lock.yaml", "", partial(recipes.node, tool="pnpm")),
-    ("node", "yarn.lock", "", partial(recipes.node, tool="yarn")),
-    ("node", "package-lock.json", "", recipes.node),
-    ("node", "package.json", "", recipes.node),
-    ("go", "go.mod", "", recipes.go),
-    ("rust", "Cargo.toml", "", recipes.cargo),
-    ("java", "gradlew", "", recipes.gradle),
-    ("java", "pom.xml", "", recipes.maven),
-    ("ruby", "Gemfile", "", recipes.bundler),
-    ("php", "composer.json", "", recipes.composer),
+class _Detector(NamedTuple):
+    """A rule for recognizing a kind of project. `task`, `marker` and `has` are as in `StarterTask`."""
+
+    task: str
+    marker: str
+    recipe: Recipe | Callable[[Read], Recipe]  # a function derives the recipe from the project's files
+    has: str = ""
+
+
+#: For each task name, the first detector that matches is used.
+_LANGUAGE_DETECTORS: Final[tuple[_Detector, ...]] = (
+    _Detector("python", "uv.lock", recipes.uv),
+    _Detector("python", "poetry.lock", recipes.poetry),
+    _Detector("python", "pyproject.toml", recipes.poetry, has=r"\[tool\.poetry[].]"),
+    _Detector("python", "pyproject.toml", recipes.pip, has=r"\[(project|build-sys)"),
+    _Detector("python", "setup.py", recipes.pip),
+    _Detector("python", "requirements.txt", partial(recipes.pip, is_package=False)),
+    _Detector("node", "pnpm-lock.yaml", partial(recipes.node, tool="pnpm")),
+    _Detector("node", "yarn.lock", partial(recipes.node, tool="yarn")),
+    _Detector("node", "package-lock.json", recipes.node),
+    _Detector("node", "package.json", recipes.node),
+    _Detector("go", "go.mod", recipes.go),
+    _Detector("rust", "Cargo.toml", recipes.cargo),
+    _Detector("java", "gradlew", recipes.gradle),
+    _Detector("java", "pom.xml", recipes.maven),
+    _Detector("ruby", "Gemfile", recipes.bundler),
+    _Detector("php", "composer.json", recipes.composer),
 )
 #: Matches a Makefile rule with the target `{}`, such as `test:` or `lint test: build`, but not `test := value`.
-_RULE: Final = r"([-\w]+ +)*{}( +[-\w]+)* *:(?!:*=)"
-#: Makefile recipes, used only if no row of `_ROWS` matches.
-_LAST_ROWS: Final[tuple[_Row, ...]] = (
+_MAKE_RULE: Final = r"([-\w]+ +)*{}( +[-\w]+)* *:(?!:*=)"
+#: These apply only if none of `_LANGUAGE_DETECTORS` matches.
+_MAKE_DETECTORS: Final[tuple[_Detector, ...]] = (
     *(
-        ("make", "Makefile", _RULE.format(target), Recipe(image="gcc:14", build=("make",), test=(f"make {target}",)))
+        _Detector(
+            "make",
+            "Makefile",
+            Recipe(image="gcc:14", build=("make",), test=(f"make {target}",)),
+            has=_MAKE_RULE.format(target),
+        )
         for target in ("test", "check", "tests")
     ),
-    ("make", "Makefile", "", Recipe(image="gcc:14", build=("make",))),
+    _Detector("make", "Makefile", Recipe(image="gcc:14", build=("make",))),
 )
 #: The placeholder for a project that nothing else matches.
-_ANY: Final = StarterTask("test", "", "alpine", ("ls", 'echo "write the commands that test this project here"'))
-_IMAGE: Final = StarterTask("image", "Dockerfile", "", ())
-_TOP: Final = """\
+_PLACEHOLDER_TASK: Final = StarterTask(
+    "test", "", "alpine", ("ls", 'echo "write the commands that test this project here"')
+)
+_IMAGE_TASK: Final = StarterTask("image", "Dockerfile", "", ())
+_FILE_HEADER: Final = """\
 name: CI
 on: {push: true, pull_request: true}
 tasks:
 """
-_RELEASE: Final = """\
+_RELEASE_EXAMPLE: Final = """\
   # release:  # needs a login: pistage registry login registry.example.org --push
   #   needs: [NEEDS]
   #   when: .git.event == 'push' and .git.branch == .git.default_branch
@@ -88,20 +107,21 @@ _RELEASE: Final = """\
 
 def starters_for(top: Path) -> list[StarterTask]:
     """Return a starter task for each language of the project and for its Dockerfile, or else a placeholder task."""
-    image = [_IMAGE] if _IMAGE.fits(top) else []
-    chosen = _first_matches(top, _ROWS)
+    image = [_IMAGE_TASK] if _IMAGE_TASK.fits(top) else []
+    chosen = _first_matches(top, _LANGUAGE_DETECTORS)
     if len(chosen) > 1 and not _has_python_tests(top):
         # Beside another language, this file probably only lists tools, such as those that build the documentation.
-        chosen = [one for one in chosen if one.marker != "requirements.txt"]
-    language_starters = _with_make(top, chosen) if chosen else _first_matches(top, _LAST_ROWS)
-    starters = [*language_starters, *image]
-    return starters if starters else [_ANY]
+        chosen = [starter for starter in chosen if starter.marker != "requirements.txt"]
+    language_starters = _merged_into_make_task(top, chosen) if chosen else _first_matches(top, _MAKE_DETECTORS)
+    return [*language_starters, *image] or [_PLACEHOLDER_TASK]
 
 
 def definition_of(starters: list[StarterTask]) -> str:
     """Return the YAML of a pipeline file with these tasks."""
-    release = _RELEASE.replace("NEEDS", ", ".join(one.task for one in starters)) if _IMAGE in starters else ""
-    return _TOP + "".join(f"  {line}\n" for one in starters for line in _lines_of(one)) + release
+    release = ""
+    if _IMAGE_TASK in starters:
+        release = _RELEASE_EXAMPLE.replace("NEEDS", ", ".join(starter.task for starter in starters))
+    return _FILE_HEADER + "".join(f"  {line}\n" for starter in starters for line in _yaml_lines_of(starter)) + release
 
 
 def _has_python_tests(top: Path) -> bool:
@@ -109,18 +129,20 @@ def _has_python_tests(top: Path) -> bool:
     return any(any(top.glob("*/" * depth + "*test*.py")) for depth in range(4))
 
 
-def _first_matches(top: Path, table: tuple[_Row, ...]) -> list[StarterTask]:
-    chosen: dict[str, StarterTask] = {}
-    for one in (_starter_of(row, partial(_read, top)) for row in table):
-        if one.fits(top):
-            chosen.setdefault(one.task, one)
-    return [*chosen.values()]
+def _first_matches(top: Path, detectors: tuple[_Detector, ...]) -> list[StarterTask]:
+    """Return a starter for each task name, from the first of its `detectors` that matches the project."""
+    starter_by_task: dict[str, StarterTask] = {}
+    for detector in detectors:
+        starter = _starter_of(detector, partial(_read, top))
+        if starter.fits(top):
+            starter_by_task.setdefault(starter.task, starter)
+    return list(starter_by_task.values())
 
 
-def _with_make(top: Path, starters: list[StarterTask]) -> list[StarterTask]:
+def _merged_into_make_task(top: Path, starters: list[StarterTask]) -> list[StarterTask]:
     """Replace the tasks by one that runs `make test`, if the target exists and one container can have all languages."""
     # The last starter provides the image, and the languages of the others are added to that image as `tools`. That
-    # works only for Python and Node.js, which is why `_ROWS` lists them first. It does not work in PHP's image, which
+    # works only for Python and Node.js, which is why their detectors come first. It does not work in PHP's image, which
     # has musl instead of glibc.
     *others, main = starters
     are_others_tools = all(one.task in {"python", "node"} for one in others)
@@ -132,12 +154,12 @@ def _with_make(top: Path, starters: list[StarterTask]) -> list[StarterTask]:
     # The merged task has only one marker. The other markers become `locks`, so that they still key its caches.
     added = [replace(one.recipe, locks=(one.marker, *one.recipe.locks)) for one in others if one.recipe]
     task = "test" if others else main.task
-    row = (task, main.marker, main.has, recipes.with_make(main.recipe, added, target))
-    return [_starter_of(row, partial(_read, top))]
+    detector = _Detector(task, main.marker, recipes.with_make(main.recipe, added, target), has=main.has)
+    return [_starter_of(detector, partial(_read, top))]
 
 
 def _has_make_target(top: Path, target: str) -> bool:
-    return _has_line(top, "Makefile", _RULE.format(target))
+    return _has_line(top, "Makefile", _MAKE_RULE.format(target))
 
 
 def _has_line(top: Path, name: str, pattern: str) -> bool:
@@ -154,27 +176,32 @@ def _read(top: Path, name: str) -> str | None:
     return None
 
 
-def _starter_of(row: _Row, read: Read) -> StarterTask:
-    task, marker, has, recipe_or_factory = row
-    recipe = recipe_or_factory if isinstance(recipe_or_factory, Recipe) else recipe_or_factory(read)
-    existing_locks = tuple(one for one in recipe.locks if one != marker and read(one) is not None)
+def _starter_of(detector: _Detector, read: Read) -> StarterTask:
+    """Build the starter task of `detector` for the project whose files `read` returns."""
+    recipe = detector.recipe if isinstance(detector.recipe, Recipe) else detector.recipe(read)
+    existing_locks = tuple(lock for lock in recipe.locks if lock != detector.marker and read(lock) is not None)
     recipe = replace(recipe, locks=existing_locks)
-    commands = (*recipe.install, *recipe.build, *recipe.test)
-    cached = recipe.install_cache or recipe.build_cache
-    return StarterTask(task, marker, recipe.image, commands, cached=cached, has=has, recipe=recipe)
+    return StarterTask(
+        task=detector.task,
+        marker=detector.marker,
+        image=recipe.image,
+        commands=(*recipe.install, *recipe.build, *recipe.test),
+        cached=recipe.install_cache or recipe.build_cache,
+        has=detector.has,
+        recipe=recipe,
+    )
 
 
-def _starter_for_empty_marker(row: _Row) -> StarterTask:
-    """Return the starter task for a project whose only file is the row's marker, with no content."""
-    _task, marker, _has, _recipe = row
-    files = {marker: ""}
-    return _starter_of(row, files.get)
+def _starter_for_empty_marker(detector: _Detector) -> StarterTask:
+    """Return the starter task for a project whose only file is the detector's marker, with no content."""
+    files = {detector.marker: ""}
+    return _starter_of(detector, files.get)
 
 
-def _lines_of(starter: StarterTask) -> Iterator[str]:
+def _yaml_lines_of(starter: StarterTask) -> Iterator[str]:
     recipe = starter.recipe or Recipe(image=starter.image, test=starter.commands)
     yield f"{starter.task}:"
-    if starter == _IMAGE:
+    if starter == _IMAGE_TASK:
         yield "  build: true"
         return
     yield f"  image: {starter.image}"
@@ -199,6 +226,6 @@ def _lines_of(starter: StarterTask) -> Iterator[str]:
             yield from (f"        {command}" for command in commands)
 
 
-#: For tests: the plainest starter task of each row of `_ROWS`, and of each row of `_LAST_ROWS`.
-STARTERS: Final = tuple(_starter_for_empty_marker(row) for row in _ROWS)
-LAST_STARTERS: Final = tuple(_starter_for_empty_marker(row) for row in _LAST_ROWS)
+#: For tests: the plainest starter task of each detector.
+STARTERS: Final = tuple(map(_starter_for_empty_marker, _LANGUAGE_DETECTORS))
+LAST_STARTERS: Final = tuple(map(_starter_for_empty_marker, _MAKE_DETECTORS))

@@ -1,6 +1,14 @@
 """Inlines local composite actions into the steps of a GitHub Actions job, before their conversion.
 
-Inlining rewrites references in expressions, such as `inputs.version`, to the values that the caller passes.
+A step such as `{id: setup, uses: ./setup, with: {os: linux}}` is replaced by the steps of `setup/action.yml`, and the
+references in their expressions are rewritten:
+
+- Inside the action, `${{ inputs.os }}` becomes `linux`.
+- The action's step `probe` gets the id `setup-probe`, so that it cannot clash with a step of the job.
+- In later steps, `${{ steps.setup.outputs.path }}` becomes the value that the action declares for that output.
+
+`inlined_job` walks the steps, `composite_steps` expands one action, and `substituted` rewrites references.
+`with_outcomes` uses the same rewriting for `steps.ID.outcome`.
 """
 
 from __future__ import annotations
@@ -32,6 +40,8 @@ _REFERENCE: Final = re.compile(r"'[^']*'|(?<![\w.-])([A-Za-z_][\w-]*(?:\.[\w*-]+
 #: A reference whose value is always a string.
 _IS_STRING: Final = re.compile(r"(?:secrets|env|steps|needs|github(?!\.event\.))\.[\w.-]+")
 
+# --- inlining ---
+
 
 def inlined_job(job: MapNode, inline: Callable[[MapNode, str], InlinedStep | None]) -> MapNode:
     """Replace each step of a job or an action by the result of `inline`, which gets the step and a name for it.
@@ -39,7 +49,7 @@ def inlined_job(job: MapNode, inline: Callable[[MapNode, str], InlinedStep | Non
     Later steps and the `outputs` then refer to the values of the replaced step's outputs.
     """
     steps: list[Node] = []
-    outputs: dict[str, str] = {}
+    outputs: dict[str, str] = {}  # the text that replaces each `steps.ID.outputs.NAME`
     for number, written in enumerate(as_items(job.get("steps")), 1):
         step = substituted(written, outputs.get, at=None) if outputs else written
         try:
@@ -74,28 +84,52 @@ def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode,
     # Inline nested actions first. The result then refers only to this action's own inputs, which `resolve` fills in.
     written = node_of({"steps": runs.get("steps") or [], "outputs": as_mapping(action.get("outputs"))}, step)
     flattened = inlined_job(written, lambda one, its_name: composite_steps(conversion, [*chain, path], one, its_name))
-    given = _input_values(action, step)
+    input_values = _input_values(action, step)
     action_text = _searchable_text(flattened)
     _refuse_changed_variables(step, action_text)
-    location = posixpath.normpath(f"${{{{ github.workspace }}}}/{directory}")
+    action_path = posixpath.normpath(f"${{{{ github.workspace }}}}/{directory}")
 
     def resolve(reference: str) -> str | None:
         context, _, rest = reference.partition(".")
         if context == "inputs" and rest:
-            return _as_string(given.get(rest, ""))
+            return _as_string(input_values.get(rest, ""))
         if reference == "github.action_path":
-            return location
+            return action_path
         if context == "steps":  # the ids of inlined steps get the calling step's name as a prefix
             return f"${{{{ steps.{name}-{rest} }}}}"
         return None
 
     resolved = as_mapping(substituted(flattened, resolve, at=step))
-    inner = [as_mapping(one) for one in as_items(resolved.get("steps"))]
+    inner = [as_mapping(item) for item in as_items(resolved.get("steps"))]
     _check_calling_step(step, inner, conversion)
-    env = {"GITHUB_ACTION_PATH": location} if "GITHUB_ACTION_PATH" in action_text else {}
+    env = {"GITHUB_ACTION_PATH": action_path} if "GITHUB_ACTION_PATH" in action_text else {}
     declared = as_mapping(resolved.get("outputs")).entries
     outputs = {key: output_of(step, as_text(as_mapping(one).get("value"))) for key, one in declared.items()}
     return [_with_caller_keys(step, name, one, env) for one in inner], outputs
+
+
+def read_called(conversion: Conversion, paths: Sequence[str], chain: Sequence[str]) -> tuple[str, MapNode]:
+    """Read the first of `paths` that exists, and return its path and content. `chain` holds the calling files."""
+    for path in paths:
+        text = conversion.read(path)
+        if text is not None:
+            break
+    else:
+        raise NotConvertedError(f"{shortened(paths[0])} cannot be read: run pistage import in its repository")
+    if path in chain or len(chain) >= _DEPTH_MAX:
+        raise NotConvertedError(f"{shortened(path)} calls itself, or is nested more than {_DEPTH_MAX} deep")
+    conversion.spend(_COST_PER_FILE + len(text))
+    return path, read_foreign(text)
+
+
+def output_of(step: MapNode, text: str) -> str:
+    """Return the text for an output of an inlined step. The output is a string, and empty if the step is skipped."""
+    # A plain reference to an inner step needs no condition: that step is skipped too, so its output is empty anyway.
+    if step.get("if") is None or re.fullmatch(r"\$\{\{ *\(*steps\.[\w.-]+\)* *\}\}", text):
+        return _as_string(text)
+    if has_status_function(as_text(step.get("if"))):
+        raise NotConvertedError("its outputs depend on whether an earlier step has failed: write its steps here")
+    return f"${{{{ {_condition_of(step)} && {expression_for(_as_string(text))} || '' }}}}"
 
 
 def _input_values(action: MapNode, step: MapNode) -> dict[str, str]:
@@ -103,11 +137,6 @@ def _input_values(action: MapNode, step: MapNode) -> dict[str, str]:
     defaults = {key: as_mapping(one).get("default") for key, one in as_mapping(action.get("inputs")).entries.items()}
     values = defaults | as_mapping(step.get("with")).entries
     return {key.lower(): as_text(one) for key, one in values.items()}
-
-
-def _searchable_text(node: MapNode) -> str:
-    """Return all the content of `node` as one string, which is only good for searching."""
-    return repr(text_values(node))
 
 
 def _refuse_changed_variables(step: MapNode, action_text: str) -> None:
@@ -156,14 +185,7 @@ def _with_caller_keys(caller: MapNode, caller_name: str, step: MapNode, script_e
     return node_of(keys, caller)
 
 
-def output_of(step: MapNode, text: str) -> str:
-    """Return the text for an output of an inlined step. The output is a string, and empty if the step is skipped."""
-    # A plain reference to an inner step needs no condition: that step is skipped too, so its output is empty anyway.
-    if step.get("if") is None or re.fullmatch(r"\$\{\{ *\(*steps\.[\w.-]+\)* *\}\}", text):
-        return _as_string(text)
-    if has_status_function(as_text(step.get("if"))):
-        raise NotConvertedError("its outputs depend on whether an earlier step has failed: write its steps here")
-    return f"${{{{ {_condition_of(step)} && {expression_for(_as_string(text))} || '' }}}}"
+# --- the outcomes of steps ---
 
 
 def with_outcomes(job: MapNode, shell: str) -> MapNode:
@@ -212,18 +234,7 @@ def _recording_outcome(run: str, name: str) -> str:
     return f"echo failure >{path}\n(\n{script}\n)\n[ $? = 0 ] || exit 1\necho success >{path}\n"
 
 
-def read_called(conversion: Conversion, paths: Sequence[str], chain: Sequence[str]) -> tuple[str, MapNode]:
-    """Read the first of `paths` that exists, and return its path and content. `chain` holds the calling files."""
-    for path in paths:
-        text = conversion.read(path)
-        if text is not None:
-            break
-    else:
-        raise NotConvertedError(f"{shortened(paths[0])} cannot be read: run pistage import in its repository")
-    if path in chain or len(chain) >= _DEPTH_MAX:
-        raise NotConvertedError(f"{shortened(path)} calls itself, or is nested more than {_DEPTH_MAX} deep")
-    conversion.spend(_COST_PER_FILE + len(text))
-    return path, read_foreign(text)
+# --- rewriting references ---
 
 
 def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | None, key: str = "") -> Node:
@@ -243,41 +254,52 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
         return replace(node, entries=entries, keys=keys)
     if isinstance(node, ListNode):
         return replace(node, items=tuple(substituted(one, resolve, at=at) for one in node.items))
-    text = _substituted_text(node.text, resolve, is_condition=key == "if")
+    text = _substituted_condition(node.text, resolve) if key == "if" else _substituted_text(node.text, resolve)
     if len(text) > len(node.text) + _GROWTH_CHARS_MAX:
         raise NotConvertedError("a value is too long after its inputs are inserted")
     return node if text == node.text else replace(node, text=text, kind=ScalarKind.TEXT)
 
 
-def _substituted_text(original: str, resolve: ReferenceResolver, *, is_condition: bool) -> str:
-    """Replace the references in one string, as `substituted` describes. `is_condition` marks the value of an `if`."""
+def _substituted_text(text: str, resolve: ReferenceResolver) -> str:
+    """Replace the references in each `${{ }}` of a string. A lone reference is replaced together with its braces."""
 
-    def value_of(found: re.Match[str]) -> str | None:
-        """Return the text for a match of `_REFERENCE`, or None if the match is to stay as it is."""
-        if not found[1]:  # a string literal
-            return None
-        dotted = re.sub(r"\['([\w-]+)'\]", r".\1", found[1])  # inputs['name'] becomes inputs.name
-        return resolve(dotted.lower())
+    def replacement(expression: re.Match[str]) -> str:
+        source = expression[1]
+        lone_reference = _REFERENCE.fullmatch(source.strip())
+        if lone_reference and (resolved := _resolve_match(lone_reference, resolve)) is not None:
+            return resolved
+        return "${{" + _substituted_source(source, resolve) + "}}"
 
-    def replacement(found: re.Match[str]) -> str:
-        text = value_of(found)
-        return found[0] if text is None else expression_for(text)
+    return EXPRESSIONS.sub(replacement, text)
 
-    def rewritten(source: str) -> str:
-        """Replace each reference in the source of an expression, which has no `${{ }}` around it."""
-        return _REFERENCE.sub(replacement, source)
 
-    def pasted(found: re.Match[str]) -> str:
-        """Return the replacement for one `${{ }}`: the resolved text if it is a lone reference, else an expression."""
-        source = found[1]
-        lone_reference = None if is_condition else _REFERENCE.fullmatch(source.strip())
-        if lone_reference and (text := value_of(lone_reference)) is not None:
-            return text
-        return "${{" + rewritten(source) + "}}"
+def _substituted_condition(text: str, resolve: ReferenceResolver) -> str:
+    """Replace the references in the value of an `if`, which stays an expression, with or without `${{ }}`."""
+    if "${{" not in text:
+        return _substituted_source(text, resolve)
+    return EXPRESSIONS.sub(lambda expression: "${{" + _substituted_source(expression[1], resolve) + "}}", text)
 
-    if is_condition and "${{" not in original:
-        return rewritten(original)
-    return EXPRESSIONS.sub(pasted, original)
+
+def _substituted_source(source: str, resolve: ReferenceResolver) -> str:
+    """Replace each reference in the source of an expression, which has no `${{ }}` around it."""
+
+    def replacement(match: re.Match[str]) -> str:
+        resolved = _resolve_match(match, resolve)
+        return match[0] if resolved is None else expression_for(resolved)
+
+    return _REFERENCE.sub(replacement, source)
+
+
+def _resolve_match(match: re.Match[str], resolve: ReferenceResolver) -> str | None:
+    """Return the text for a match of `_REFERENCE`, or None if the match is to stay as it is."""
+    reference = match[1]
+    if not reference:  # a string literal
+        return None
+    dotted = re.sub(r"\['([\w-]+)'\]", r".\1", reference)  # inputs['name'] becomes inputs.name
+    return resolve(dotted.lower())
+
+
+# --- building expressions and nodes ---
 
 
 def expression_for(text: str) -> str:
@@ -293,6 +315,20 @@ def expression_for(text: str) -> str:
     if not arguments:
         return _string_literal(text)
     return f"format({_string_literal(_format_string(parts))},{','.join(arguments)})"
+
+
+def node_of(value: Mapping[str, Any], at: SourcePosition) -> MapNode:
+    """Build a mapping node from strings, lists, mappings and nodes."""
+
+    def built(one: Any) -> Node:
+        if isinstance(one, list):
+            return ListNode(items=tuple(map(built, one)), line=at.line)
+        if isinstance(one, str):
+            return ScalarNode(text=one, line=at.line)
+        return one if isinstance(one, Node) else node_of(one, at)
+
+    keys = {key: ScalarNode(text=key, line=at.line) for key in value}
+    return MapNode(entries={key: built(one) for key, one in value.items()}, keys=keys, line=at.line)
 
 
 def _format_string(parts: Sequence[str]) -> str:
@@ -311,20 +347,6 @@ def _string_literal(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
 
-def node_of(value: Mapping[str, Any], at: SourcePosition) -> MapNode:
-    """Build a mapping node from strings, lists, mappings and nodes."""
-
-    def built(one: Any) -> Node:
-        if isinstance(one, list):
-            return ListNode(items=tuple(map(built, one)), line=at.line)
-        if isinstance(one, str):
-            return ScalarNode(text=one, line=at.line)
-        return one if isinstance(one, Node) else node_of(one, at)
-
-    keys = {key: ScalarNode(text=key, line=at.line) for key in value}
-    return MapNode(entries={key: built(one) for key, one in value.items()}, keys=keys, line=at.line)
-
-
 def _condition_of(step: MapNode) -> str:
     source = as_text(step.get("if"))
     return expression_for(source) if "${{" in source else f"({source.strip()})"
@@ -336,3 +358,8 @@ def _as_string(text: str) -> str:
     if not found or _IS_STRING.fullmatch(found[1].strip()):
         return text
     return f"${{{{ format('{{0}}',{found[1]}) }}}}"  # gives ${{ format('{0}', EXPRESSION) }}
+
+
+def _searchable_text(node: MapNode) -> str:
+    """Return all the content of `node` as one string, which is only good for searching."""
+    return repr(text_values(node))

@@ -1,31 +1,21 @@
 """Converts a GitLab CI job to a task, whose steps are the job's scripts.
 
 The conversion has two passes. `jobs_of` reads what other jobs depend on, such as the stage, rules and outputs. After
-`pipeline` has connected the jobs, `convert_job` reads the rest. Both fill `job.task`, the draft of the task.
+`pipeline` has connected the jobs, `convert_job` reads the rest, with the help of `containers` and `stored_files`. Both
+passes fill `job.task`, the draft of the task. A key that is None in a draft is left out of the generated file.
 
-A `NotConvertedError` within `conversion.attempt` becomes a `todo` in the task. `conversion.change` and
-`conversion.drop` tell the user of a difference, and `conversion.spend` charges estimated work to the import's budget.
+A rule's outcome is its `when`, `allow_failure` and `variables`. A job that runs automatically on `main` and manually
+elsewhere has two outcomes, and becomes two tasks. A rule's conditions are the source text of Pistage expressions, so
+"true" means always and "false" means never.
 
-`job.variables.written` has the variables' unexpanded text from the file. `job.variables.given` has a Pistage expression
-for each variable whose value the run decides, such as an input, and takes precedence. `matrix` and `free` name the
-matrix variables and the free-text inputs. The methods of `job.variables` are:
-
-- `template(text)` converts a string with `$NAME` references to a Pistage template.
-- `constant(text)` expands the references, or returns None unless the file defines all of them.
-- `overridden(more)` returns a copy with more variables on top.
-
-A rule's conditions are the source text of Pistage expressions, so "true" means always and "false" means never. Its
-"outcome" is its `when`, `allow_failure` and `variables`. For example, a job that runs automatically on `main` and
-manually elsewhere has two outcomes, and becomes two tasks.
-
-`as_mapping(node, *keys)` rejects any key but `keys`, if some are given, and treats None as an empty mapping. A key
-that is set to None in a draft is left out of the generated file.
+What cannot be converted raises `NotConvertedError`, which `conversion.attempt` turns into a `todo` in the task.
+`conversion.change` and `conversion.drop` tell the user of a difference, and `conversion.spend` charges estimated work
+to the import's budget.
 """
 
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Mapping
 from copy import deepcopy
 from functools import partial
@@ -48,8 +38,8 @@ from pistage.importers.conversion import (
     escaped,
     has_command,
     has_word,
-    health_of,
 )
+from pistage.importers.gitlab.containers import add_service, set_image
 from pistage.importers.gitlab.rules import JobRule, JobVariables, changed_files, refs_rule_of, rules_of, variables_in
 from pistage.importers.gitlab.scripts import (
     UnsetVariable,
@@ -58,12 +48,12 @@ from pistage.importers.gitlab.scripts import (
     only_publishes_images,
     unset_variables,
 )
+from pistage.importers.gitlab.stored_files import convert_duration, set_artifacts, set_cache
 from pistage.importers.matrix_rows import MatrixRows
 from pistage.value import Mutable, field, replace
 
-_PULL_POLICIES: Final = {"always": "always", "if-not-present": "missing", "never": "never"}
 #: Keys that apply to all jobs if they are at the top level of the file, as they do under `default`.
-_OF_ALL_JOBS: Final = ("image", "services", "cache", "before_script", "after_script")
+_GLOBAL_DEFAULT_KEYS: Final = ("image", "services", "cache", "before_script", "after_script")
 _HINTS: Final = {
     "trigger": "convert that pipeline, and write dep: ./FILE",
     "release": "write a step that creates the release through the Git provider's API",
@@ -74,12 +64,11 @@ _HINTS: Final = {
 #: The reason shown for dropping a setting that cancels superseded jobs, such as `interruptible`.
 CANCELS: Final = "a new commit cancels the older runs of its pull request"
 #: Maps a GitLab job's `when` to the task's `when`. On both sides, "" means that there is no `when`.
-_STATES: Final = {"": "", "on_success": "", "manual": "", "on_failure": "failure", "always": "always"}
+_TASK_WHEN: Final = {"": "", "on_success": "", "manual": "", "on_failure": "failure", "always": "always"}
 #: Tags that select no particular machine, and so become no agent label.
-_ANY_RUNNER: Final = re.compile(r"docker|linux|shared|gitlab-org|saas-linux-\w+-amd64")
-_UNITS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "w": 604_800, "mo": 2_592_000, "y": 31_536_000}
+_GENERIC_TAG: Final = re.compile(r"docker|linux|shared|gitlab-org|saas-linux-\w+-amd64")
 #: Variables that connect a job to its `dind` (Docker-in-Docker) service.
-_OF_DIND: Final = re.compile(r"DOCKER_(?:HOST|TLS_CERTDIR|TLS_VERIFY|CERT_PATH|DRIVER)")
+_DIND_VARIABLE: Final = re.compile(r"DOCKER_(?:HOST|TLS_CERTDIR|TLS_VERIFY|CERT_PATH|DRIVER)")
 _DIND_HOSTS: Final = ("docker", "dind", "docker-dind", "thedockerhost", "localhost", "127.0.0.1")
 #: The Pistage expression for each GitLab variable that names the container registry.
 OF_REGISTRY: Final = {"CI_REGISTRY": ".registry", "CI_REGISTRY_IMAGE": ".registry ~ '/' ~ (.git.repository | lower)"}
@@ -91,6 +80,8 @@ class GitLabJob(Mutable):
     origin: str  # the job's name
     name: str  # the task's name
     node: MapNode
+    # `variables.written` has the unexpanded text from the file. `variables.given` takes precedence, and has a Pistage
+    # expression for each variable whose value the run decides, such as an input.
     variables: JobVariables
     task: Draft = field(default_factory=dict)
     stage: int = 0
@@ -126,20 +117,6 @@ def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bo
     return _job_for_each_rule(job, rules)
 
 
-def _job_for_each_rule(job: GitLabJob, rules: list[JobRule]) -> list[GitLabJob]:
-    """Copy `job` for each outcome of its rules, and give each copy its own name and its rule's settings."""
-    conversion = job.variables.conversion
-    name = job.origin
-    jobs = [replace(job, task=deepcopy(job.task), exports={}, rule=rule) for rule in rules]
-    for number, (one, rule) in enumerate(zip(jobs, rules, strict=True)):
-        if number > 0:  # the first task keeps the job's name, and the others get a suffix
-            one.name = f"{name} (manual)" if rule.when == "manual" and len(jobs) == 2 else f"{name} ({number + 1})"
-            one.variables = one.variables.overridden({"CI_JOB_NAME": name})
-        with conversion.attempt(one.task, job.node, "rules" if job.node.get("rules") else "when"):
-            _set_rule(one, rule)
-    return jobs
-
-
 def convert_job(job: GitLabJob) -> None:
     """Convert the keys of a GitLab job that only concern the job itself, and store the result in `job.task`."""
     task = job.task
@@ -155,16 +132,16 @@ def convert_job(job: GitLabJob) -> None:
         # None marks a key that is converted elsewhere, and a string is the reason for dropping a key.
         **dict.fromkeys(("stage", "variables", "inherit", "parallel", "needs", "dependencies", "before_script")),
         **dict.fromkeys(("rules", "only", "except", "when", "allow_failure")),
-        "image": partial(_set_image, job),
+        "image": partial(set_image, task, job.variables),
         "services": partial(_add_services, job),
         "script": partial(_add_script, job),
         "after_script": lambda script: _add_step(
             job, "after_script", before=[], lines=as_texts(script), when="always", may_fail=True
         ),
-        "cache": partial(_set_cache, job),
-        "artifacts": partial(_set_artifacts, job),
+        "cache": partial(set_cache, task, job.variables, job.name),
+        "artifacts": partial(set_artifacts, task, job.variables),
         "environment": partial(_set_environment, job),
-        "timeout": lambda value: task.update(timeout=_duration(as_text(value))),
+        "timeout": lambda value: task.update(timeout=convert_duration(as_text(value))),
         "retry": partial(_set_retry, job),
         "tags": partial(_set_agent, job),
         "interruptible": CANCELS,
@@ -183,36 +160,12 @@ def texts_in(node: Node) -> str:
     return " ".join(one.text for one in walk_nodes(node) if isinstance(one, ScalarNode))
 
 
-def _read_rules(job: GitLabJob, *, has_merges: bool) -> list[JobRule]:
-    """Convert a job's `rules`, or its `only` and `except` if it has no rules."""
-    rules_node = job.node.get("rules")
-    if rules_node and as_items(rules_node):
-        default_when = as_text(job.node.get("when")) or "on_success"
-        return rules_of(rules_node, job.variables, usual=default_when)
-    # With `has_merges`, a job without `only` needs a condition that excludes merge requests. `has_workflow=True` omits
-    # that condition.
-    return [refs_rule_of(job.node, job.variables, has_workflow=not has_merges)]
-
-
-def _move_condition_to_step(task: Draft, condition: str) -> None:
-    """Put a job's condition on its only step, because the task's `when` already holds a status such as `always`."""
-    steps = task.get("steps", ())
-    if len(steps) != 1 or "deploys" in task:
-        raise NotConvertedError(f"a task has either when: {task['when']} or a condition: test it in the scripts")
-    steps[0]["when"] = condition
-
-
-def _check_is_runnable(task: Draft) -> None:
-    steps = task.get("steps", ())
-    if not steps:
-        raise NotConvertedError("it has no script")
-    if not task.get("image") and "build" not in steps[0]:
-        raise NotConvertedError("its runner chose the image: set 'image'")
+# --- first pass: what other jobs depend on ---
 
 
 def _with_defaults(job: MapNode, root: MapNode) -> MapNode:
     default = as_mapping(root.get("default"))
-    entries = {name: root.entries[name] for name in _OF_ALL_JOBS if name in root.entries} | default.entries
+    entries = {name: root.entries[name] for name in _GLOBAL_DEFAULT_KEYS if name in root.entries} | default.entries
     taken = {name: node for name, node in entries.items() if _inherits(job, "default", name)}
     return replace(job, entries=taken | job.entries, keys=root.keys | default.keys | job.keys)
 
@@ -261,61 +214,6 @@ def _predefined_variables(job: MapNode, stage: str) -> dict[str, str]:
     return predefined
 
 
-def _set_rule(job: GitLabJob, rule: JobRule) -> None:
-    """Convert one outcome of a job's rules to the task's `when`, `approve`, `may_fail` and `changed`."""
-    conversion = job.variables.conversion
-    job.variables = job.variables.overridden(dict(rule.variables))
-    job_when = as_text(job.node.get("when"))
-    when = rule.when or job_when
-    if when not in _STATES:
-        raise NotConvertedError(f"'when: {shortened(when)}' is not converted")
-    may_fail = _may_fail(job.node, rule, is_manual_job=job_when == "manual")
-    job.is_optional = when == "manual" and may_fail
-    if job.is_optional:
-        message = f"'{shortened(job.name)}' waits for an approval, and its run ends only when that is decided"
-        conversion.change(job.node, message)
-    _set_when(job, rule.condition, status=_STATES[when])
-    job.task["approve"] = {"self": True} if when == "manual" else None  # `self`: the run's starter may approve too
-    job.task["may_fail"] = may_fail or None
-    files = changed_files(rule, conversion)
-    has_exemption = rule.unless != "false"  # under some condition, the job runs even if none of the files changed
-    job.task["changed"] = {"files": files, "unless": rule.unless} if files and has_exemption else files
-
-
-def _may_fail(job: MapNode, rule: JobRule, *, is_manual_job: bool) -> bool:
-    """Return the rule's `allow_failure` if it has one, or else the job's. By default, only a manual job may fail."""
-    allowed = job.get("allow_failure")
-    if isinstance(allowed, MapNode):
-        raise NotConvertedError("'may_fail' does not support exit codes: test them in the script")
-    if rule.allow_failure:  # a string, which is "" if the rule has no such key
-        return rule.allow_failure == "true"
-    return as_boolean(allowed, default=is_manual_job)
-
-
-def _set_when(job: GitLabJob, condition: str, *, status: str) -> None:
-    """Set the task's `when` to a status, such as `always`, if there is one, and otherwise to the rule's condition."""
-    if condition == "false":
-        hint = "if a variable or an API call switched it on at GitLab, declare an input and test it in 'when'"
-        job.variables.conversion.change(
-            job.node, f"'{shortened(job.name)}' can never run, because none of its rules can match: {hint}"
-        )
-        job.task["when"] = False
-    elif status:
-        job.task["when"] = status  # `convert_job` moves any condition to the step
-    else:
-        job.task["when"] = None if condition == "true" else condition
-
-
-def _set_outputs(job: GitLabJob) -> None:
-    """Declare the variables of the job's dotenv reports as outputs."""
-    lines = [line for key in ("before_script", "script", "after_script") for line in as_texts(job.node.get(key))]
-    reports = as_mapping(as_mapping(job.node.get("artifacts")).get("reports"))
-    for file in as_texts(reports.get("dotenv")):
-        if job.task.get("matrix"):
-            raise NotConvertedError("a matrix has several values for each variable: write them as 'outputs'")
-        job.task.setdefault("outputs", {}).update({name: {"default": ""} for name in dotenv_names(lines, file)})
-
-
 def _set_matrix(job: GitLabJob) -> None:
     """Convert `parallel`, a number or a matrix, to a matrix whose values the steps get as variables."""
     node = job.node.get("parallel")
@@ -353,6 +251,89 @@ def _matrix_rows(job: GitLabJob, parallel: Node) -> list[dict[str, str]]:
     return rows
 
 
+def _read_rules(job: GitLabJob, *, has_merges: bool) -> list[JobRule]:
+    """Convert a job's `rules`, or its `only` and `except` if it has no rules."""
+    rules_node = job.node.get("rules")
+    if rules_node and as_items(rules_node):
+        default_when = as_text(job.node.get("when")) or "on_success"
+        return rules_of(rules_node, job.variables, usual=default_when)
+    # With `has_merges`, a job without `only` needs a condition that excludes merge requests. `has_workflow=True` omits
+    # that condition.
+    return [refs_rule_of(job.node, job.variables, has_workflow=not has_merges)]
+
+
+def _set_outputs(job: GitLabJob) -> None:
+    """Declare the variables of the job's dotenv reports as outputs."""
+    lines = [line for key in ("before_script", "script", "after_script") for line in as_texts(job.node.get(key))]
+    reports = as_mapping(as_mapping(job.node.get("artifacts")).get("reports"))
+    for file in as_texts(reports.get("dotenv")):
+        if job.task.get("matrix"):
+            raise NotConvertedError("a matrix has several values for each variable: write them as 'outputs'")
+        job.task.setdefault("outputs", {}).update({name: {"default": ""} for name in dotenv_names(lines, file)})
+
+
+def _job_for_each_rule(job: GitLabJob, rules: list[JobRule]) -> list[GitLabJob]:
+    """Copy `job` for each outcome of its rules, and give each copy its own name and its rule's settings."""
+    conversion = job.variables.conversion
+    name = job.origin
+    jobs = [replace(job, task=deepcopy(job.task), exports={}, rule=rule) for rule in rules]
+    for number, (variant, rule) in enumerate(zip(jobs, rules, strict=True)):
+        if number > 0:  # the first task keeps the job's name, and the others get a suffix
+            variant.name = f"{name} (manual)" if rule.when == "manual" and len(jobs) == 2 else f"{name} ({number + 1})"
+            variant.variables = variant.variables.overridden({"CI_JOB_NAME": name})
+        with conversion.attempt(variant.task, job.node, "rules" if job.node.get("rules") else "when"):
+            _set_rule(variant, rule)
+    return jobs
+
+
+def _set_rule(job: GitLabJob, rule: JobRule) -> None:
+    """Convert one outcome of a job's rules to the task's `when`, `approve`, `may_fail` and `changed`."""
+    conversion = job.variables.conversion
+    job.variables = job.variables.overridden(dict(rule.variables))
+    job_when = as_text(job.node.get("when"))
+    when = rule.when or job_when
+    if when not in _TASK_WHEN:
+        raise NotConvertedError(f"'when: {shortened(when)}' is not converted")
+    may_fail = _may_fail(job.node, rule, is_manual_job=job_when == "manual")
+    job.is_optional = when == "manual" and may_fail
+    if job.is_optional:
+        message = f"'{shortened(job.name)}' waits for an approval, and its run ends only when that is decided"
+        conversion.change(job.node, message)
+    _set_when(job, rule.condition, status=_TASK_WHEN[when])
+    job.task["approve"] = {"self": True} if when == "manual" else None  # `self`: the run's starter may approve too
+    job.task["may_fail"] = may_fail or None
+    files = changed_files(rule, conversion)
+    has_exemption = rule.unless != "false"  # under some condition, the job runs even if none of the files changed
+    job.task["changed"] = {"files": files, "unless": rule.unless} if files and has_exemption else files
+
+
+def _may_fail(job: MapNode, rule: JobRule, *, is_manual_job: bool) -> bool:
+    """Return the rule's `allow_failure` if it has one, or else the job's. By default, only a manual job may fail."""
+    allowed = job.get("allow_failure")
+    if isinstance(allowed, MapNode):
+        raise NotConvertedError("'may_fail' does not support exit codes: test them in the script")
+    if rule.allow_failure:  # a string, which is "" if the rule has no such key
+        return rule.allow_failure == "true"
+    return as_boolean(allowed, default=is_manual_job)
+
+
+def _set_when(job: GitLabJob, condition: str, *, status: str) -> None:
+    """Set the task's `when` to a status, such as `always`, if there is one, and otherwise to the rule's condition."""
+    if condition == "false":
+        hint = "if a variable or an API call switched it on at GitLab, declare an input and test it in 'when'"
+        job.variables.conversion.change(
+            job.node, f"'{shortened(job.name)}' can never run, because none of its rules can match: {hint}"
+        )
+        job.task["when"] = False
+    elif status:
+        job.task["when"] = status  # `convert_job` moves any condition to the step
+    else:
+        job.task["when"] = None if condition == "true" else condition
+
+
+# --- second pass: variables and scripts ---
+
+
 def _set_variables(job: GitLabJob) -> None:
     """Convert a job's variables to `env`, or to `checkout` for those that configure GitLab's runner.
 
@@ -362,7 +343,7 @@ def _set_variables(job: GitLabJob) -> None:
     given = {name: one for name, one in job.variables.given.items() if name not in job.variables.matrix}
     job.task.setdefault("env", {}).update({name: f"{{{{ {one} }}}}" for name, one in given.items()})
     for name in (name for name in job.variables.written if name not in (*job.variables.matrix, *given)):
-        if _OF_DIND.fullmatch(name) and not _has_remote_engine(job):
+        if _DIND_VARIABLE.fullmatch(name) and not _has_remote_engine(job):
             continue
         # Expand the reference `${NAME}`, or the variable's text if its name cannot be used in a reference.
         unexpanded = f"${{{name}}}" if name.isidentifier() else job.variables.written[name]
@@ -459,6 +440,41 @@ def _handle_unset_variables(job: GitLabJob, step: Draft, commands: list[str]) ->
             conversion.variables[variable] = None  # adds it to the set of variables that the user may have to set
 
 
+def _move_condition_to_step(task: Draft, condition: str) -> None:
+    """Put a job's condition on its only step, because the task's `when` already holds a status such as `always`."""
+    steps = task.get("steps", ())
+    if len(steps) != 1 or "deploys" in task:
+        raise NotConvertedError(f"a task has either when: {task['when']} or a condition: test it in the scripts")
+    steps[0]["when"] = condition
+
+
+def _check_is_runnable(task: Draft) -> None:
+    steps = task.get("steps", ())
+    if not steps:
+        raise NotConvertedError("it has no script")
+    if not task.get("image") and "build" not in steps[0]:
+        raise NotConvertedError("its runner chose the image: set 'image'")
+
+
+# --- second pass: services and the job's Docker engine ---
+
+
+def _add_services(job: GitLabJob, node: Node) -> None:
+    for item in as_items(node):
+        written_image = as_text(item.get("name") if isinstance(item, MapNode) else item)
+        if re.search(r"\bdind\b", written_image):
+            _add_dind(job, item)
+        else:
+            add_service(job.task, job.variables, item, job_image=job.node.get("image"), exported=job.exports)
+
+
+def _add_dind(job: GitLabJob, item: Node) -> None:
+    """Convert a Docker-in-Docker service to `docker: true`, unless the job uses a remote engine."""
+    job.task["docker"] = None if _has_remote_engine(job) else True
+    if isinstance(item, MapNode) and (item.get("command") or as_text(item.get("alias")) not in {"", "docker"}):
+        job.variables.conversion.drop(item, "the options of 'dind': the engine's only host name is 'docker'")
+
+
 def _check_programs(job: GitLabJob, script: str) -> None:
     """Reject a script that needs its runner's machine. One that only publishes images gets a private Docker engine."""
     if has_command(script, "systemctl|snap"):
@@ -498,152 +514,7 @@ def _has_remote_engine(job: GitLabJob) -> bool:
     return not address.startswith("unix:") and not is_service
 
 
-def _set_image(job: GitLabJob, node: Node) -> None:
-    mapping = as_mapping(node, "name", "entrypoint", "pull_policy") if isinstance(node, MapNode) else None
-    if mapping and any(as_texts(mapping.get("entrypoint"))):
-        raise NotConvertedError("scripts do not run through an entrypoint: call it in the script")
-    job.task["image"] = job.variables.template(as_text(mapping.get("name") if mapping else node))
-    if pull := _pull_of(node):
-        job.task["pull"] = pull
-
-
-def _pull_of(image: Node | None) -> str:
-    """Convert the `pull_policy` of a GitLab image.
-
-    Return "" if it is absent. Also return "" for `always` followed by a fallback policy, since that is Pistage's
-    default.
-    """
-    policies = as_texts(image.get("pull_policy")) if isinstance(image, MapNode) else []
-    if any(policy not in _PULL_POLICIES for policy in policies):
-        raise NotConvertedError("'pull_policy' is always, if-not-present or never")
-    has_fallback = len(set(policies)) > 1 and policies[0] == "always"
-    return _PULL_POLICIES[policies[0]] if policies and not has_fallback else ""
-
-
-def _add_services(job: GitLabJob, node: Node) -> None:
-    for item in as_items(node):
-        written_image = as_text(item.get("name") if isinstance(item, MapNode) else item)
-        if re.search(r"\bdind\b", written_image):
-            _add_dind(job, item)
-        else:
-            _add_service(job, item)
-
-
-def _add_dind(job: GitLabJob, item: Node) -> None:
-    """Convert a Docker-in-Docker service to `docker: true`, unless the job uses a remote engine."""
-    job.task["docker"] = None if _has_remote_engine(job) else True
-    if isinstance(item, MapNode) and (item.get("command") or as_text(item.get("alias")) not in {"", "docker"}):
-        job.variables.conversion.drop(item, "the options of 'dind': the engine's only host name is 'docker'")
-
-
-def _add_service(job: GitLabJob, item: Node) -> None:
-    """Convert an item of `services`, which is the name of an image or a mapping."""
-    conversion = job.variables.conversion
-    known = ("name", "alias", "command", "variables", "pull_policy")
-    mapping = as_mapping(item, *known) if isinstance(item, MapNode) else None
-    image = job.variables.template(as_text(mapping.get("name") if mapping else item))
-    host = _service_host(image, aliases=as_text(mapping and mapping.get("alias")))
-    written_variables = variables_in(mapping and mapping.get("variables"))
-    own = {name: job.variables.template(text) for name, text in written_variables.items()}
-    job_env = job.task.get("env", {})
-    # A service gets the job's variables, except outputs of other tasks and inputs that are free text.
-    withheld = [name for name, text in job_env.items() if ".needs" in text or name in job.variables.free]
-    shared = {name: text for name, text in job_env.items() if name not in withheld}
-    service: Draft = {
-        "image": image,
-        "env": shared | own,
-        "health": health_of(image),
-        "pull": _service_pull(job, item),
-        "command": [escaped(word) for word in as_texts(mapping and mapping.get("command"))],
-    }
-    job.task.setdefault("services", {})[host] = {key: value for key, value in service.items() if value}
-    missing = ", ".join(name for name in (*job.exports, *withheld) if name not in own)
-    if missing:
-        hint = "if it needs them, set them in its 'env' or 'secrets'"
-        conversion.change(item, f"the service '{host}' does not get {missing}: {hint}")
-    if not service["health"]:
-        conversion.change(item, f"steps do not wait for the port of '{host}': add a 'health' check")
-
-
-def _service_host(image: str, *, aliases: str) -> str:
-    """Return a service's host name: its only alias, or else a name that is derived from its image."""
-    hosts = aliases.replace(",", " ").split()
-    if not hosts:  # the image without its tag or digest: tutum/wordpress:4 becomes tutum-wordpress
-        hosts = [re.sub(r"(?::[^/]*|@.*)$", "", image).replace("/", "-")]
-    if len(hosts) > 1 or not hosts[0]:
-        raise NotConvertedError("a service needs an image and a single name: choose one of its aliases")
-    return hosts[0]
-
-
-def _service_pull(job: GitLabJob, item: Node) -> str:
-    """Return a service's `pull`, or "" if it needs none.
-
-    In GitLab, a service does not inherit the pull policy of its job's image, and defaults to `always`.
-    """
-    if own_policy := _pull_of(item):
-        return own_policy
-    return "always" if _pull_of(job.node.get("image")) else ""
-
-
-def _set_cache(job: GitLabJob, node: Node) -> None:
-    """Merge a job's caches into one cache of its first step, which has all their paths and their joined keys."""
-    caches = [as_mapping(one, "paths", "key", "policy", "when", "fallback_keys") for one in as_items(node)]
-    paths = [job.variables.template(path) for one in caches for path in as_texts(one.get("paths"))]
-    if not paths or not job.task.get("steps"):
-        return
-    keys = [one.get("key") for one in caches]
-    files: list[str] = []
-    for key in keys:
-        if isinstance(key, MapNode):
-            files += as_texts(as_mapping(key, "files", "prefix").get("files"))
-    cache = {"paths": paths, "key": _joined_cache_key(job, keys)}
-    job.task["steps"][0]["cache"] = cache | ({"files": files} if files else {})
-    message = "it is saved after each success, and an older one is restored if no exact one exists"
-    job.variables.conversion.change(node, f"'cache': {message}")
-
-
-def _joined_cache_key(job: GitLabJob, keys: list[Node | None]) -> str:
-    """Join the keys of a job's caches into one template. A key is a string, or a mapping with a `prefix`."""
-    name = "-".join(as_text(key.get("prefix") if isinstance(key, MapNode) else key) for key in keys)
-    name = re.sub(r"\$\{?CI_JOB_NAME(?:_SLUG)?\}?", lambda _: job.name, name)
-    # Remove the ref from the key, since Pistage already scopes caches by ref.
-    name = re.sub(r"\$\{?CI_COMMIT_REF_(?:SLUG|NAME)\}?", "", name)
-    name = name.replace("CI_COMMIT_SHORT_SHA", "CI_COMMIT_SHA")
-    return job.variables.template(name.strip("-")) or "default"
-
-
-def _set_artifacts(job: GitLabJob, node: Node) -> None:
-    mapping = as_mapping(node, "paths", "exclude", "when", "expire_in", "reports", "name", "expose_as")
-    keep = as_text(mapping.get("expire_in"))
-    when = as_text(mapping.get("when")).removeprefix("on_")
-    settings: Draft = {
-        key: [job.variables.template(one) for one in as_texts(mapping.get(key))] for key in ("paths", "exclude")
-    }
-    settings["when"] = when.removesuffix("success")  # "success" is the default, so it becomes "" and is omitted below
-    settings["keep"] = _duration(keep) if keep else ""
-    settings["missing"] = "ignore"
-    artifact = {key: value for key, value in settings.items() if value}
-    job.task["artifacts"] = {"files": artifact} if settings["paths"] else {}  # one artifact, named "files"
-    for kind, report in as_mapping(mapping.get("reports")).entries.items():
-        if kind == "dotenv":
-            _add_outputs_step(job, [job.variables.template(file) for file in as_texts(report)])
-        elif kind in {"junit", "coverage_report"}:
-            paths = as_texts(report.get("path") if isinstance(report, MapNode) else report)
-            job.task.setdefault("reports", {})[kind.removesuffix("_report")] = list(map(job.variables.template, paths))
-        else:
-            job.variables.conversion.drop(report, f"the report '{shortened(kind)}': it is only for display")
-    if mapping.entries.keys() & {"name", "expose_as"}:
-        job.variables.conversion.drop(node, "'name' and 'expose_as' of artifacts: they only name downloads")
-
-
-def _add_outputs_step(job: GitLabJob, files: list[str]) -> None:
-    """Add a step that copies the last value of each output from the dotenv `files` to $PISTAGE_OUTPUTS."""
-    if names := job.task.get("outputs"):
-        listed = " ".join(map(shlex.quote, files))
-        copy = f'cat {listed} 2>/dev/null | sed -n "s/^$name=//p" | tail -n 1 >"$PISTAGE_OUTPUTS/$name" || true'
-        job.task.setdefault("steps", []).append(
-            {"name": "dotenv", "run": f"for name in {' '.join(names)}; do\n  {copy}\ndone"}
-        )
+# --- second pass: other keys ---
 
 
 def _set_environment(job: GitLabJob, node: Node) -> None:
@@ -670,7 +541,7 @@ def _set_retry(job: GitLabJob, node: Node) -> None:
 
 def _set_agent(job: GitLabJob, node: Node) -> None:
     tags = [job.variables.template(tag) for tag in as_texts(node)]
-    labels = [tag for tag in tags if not _ANY_RUNNER.fullmatch(tag)]
+    labels = [tag for tag in tags if not _GENERIC_TAG.fullmatch(tag)]
     if not all(re.fullmatch(LABEL, label) or "{{" in label for label in labels):
         raise NotConvertedError("they are not valid labels: if the job needs a certain machine, write 'agent'")
     job.task["agent"] = labels
@@ -680,15 +551,3 @@ def _set_agent(job: GitLabJob, node: Node) -> None:
         )
     if not labels:
         job.variables.conversion.drop(node, "'tags': they match any Linux runner")
-
-
-def _duration(text: str) -> str:
-    """Convert a duration such as "1 hour and 30 min" to the largest exact unit: "90m". Keep any other text."""
-    if text == "never":
-        return "forever"
-    # Each part is a number and the start of its unit: "mo" for months, otherwise one letter, or "" for seconds.
-    parts = re.findall(r"([0-9]{1,9}) *(?:(mo|[dhmswy])[a-z]*)?(?:[ ,]|and)*", text.lower())
-    if not parts or re.search(r"[^\w ,]", text):
-        return text
-    seconds = sum(int(number) * _UNITS[unit or "s"] for number, unit in parts)
-    return next(f"{seconds // _UNITS[unit]}{unit}" for unit in "dhms" if seconds % _UNITS[unit] == 0)

@@ -1,49 +1,36 @@
-"""The leader's side of log replication: catches up with a quorum, then acknowledges frames once they are replicated.
+"""The leader's side of log replication: stores the output of steps, and acknowledges it once enough masters have it.
 
-With n voters and r replicas of each record, any n - r + 1 voters include at least one that has any given acknowledged
-record. For example, with 3 voters and 2 replicas, any 2 voters do. The leader therefore queries that many voters. Each
-first promises to reject earlier leaders. Their copies of a log are ranked by the term of the last record, and then by
-length. The copy with the highest rank contains everything that was acknowledged. (Raft §5.4.1 elects the candidate with
-such a log. Here the leader is already chosen, so it copies what it lacks.)
+A frame is a chunk of a step's output, and a record is its entry in the run's log index. A new leader may lack records
+that its predecessor acknowledged, so in each term a run passes through three stages:
 
-A "frame" is a chunk of a step's output, and a "record" is its entry in the run's log index. An `Extent` tells how much
-of a run's log one master has. In each term, a run passes through these stages:
+1. Survey: the leader asks a quorum of masters how much of the run's log they have (`log_quorum`).
+2. Catch-up: it copies what it lacks from the master with the best copy. Clients can now read the log.
+3. Open: it stores new frames and sends the log to the followers. A run is opened only if a frame has arrived, or if a
+   follower's copy needs repair.
 
-1. Survey: the leader asks the voters for their extents, as described above.
-2. Catch-up: it copies what it lacks. Clients can now read the log.
-3. Open: it stores new frames and sends the log to the followers. This happens only if `run.is_written` requests it,
-   because a frame has arrived or a follower's copy needs repair.
+A frame waits in `run.unstored` until its run is open. After its local write, it waits in `run.unreplicated` until
+enough masters have it.
 
-A frame is "unstored" while it waits for stage 3, and "unreplicated" from its local write until enough masters have it.
-
-A "feed" sends logs to one follower. To "offer" it a run adds the run to its send queue, `feed.due`. `FeedPolicy` offers
-new frames first to as few followers as an acknowledgement needs, and postpones the others. As in Raft §5.3, a
-follower's position has `match`, the number of records that it has stored, and `next`, the next record to send.
-
-Older logs are repaired by a periodic comparison with each follower, also called a "sweep". It compares "inventories",
-which are pages of extents, newest run first. A `LogScan` chooses the pages.
-
-A `fit` tells whether a batch of records continues a master's copy of a log. If it does (`is_taken`), `count` is the
-copy's new length. Otherwise `count` is the record from which to try again.
+Each follower has a `FollowerFeed`, which sends it the runs that are offered to it, and a `FollowerComparison`, which
+finds the older logs that need repair.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import Protocol
-from urllib.parse import quote
 
 from pistage import raft
 from pistage.background import fail_future
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master.logs.feed_policy import FeedPolicy
+from pistage.master.logs.follower_comparison import DifferingCopy, FollowerComparison
 from pistage.master.logs.follower_feed import (
     COPY_BYTES,
     FollowerFeed,
@@ -55,35 +42,23 @@ from pistage.master.logs.follower_feed import (
     UnstoredFrame,
     deadline_in,
 )
-from pistage.master.logs.inventory import StateInventory, differing_runs
-from pistage.master.logs.scans import LogScan, is_backlog
+from pistage.master.logs.inventory import StateInventory
+from pistage.master.logs.log_quorum import LogCopies, LogQuorum
 from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import AppendResult
 from pistage.wire import OutputFrame, OutputGap
-from pistage.wire.log_replication import (
-    CopyAnswer,
-    CopyQuestion,
-    Extent,
-    Extents,
-    Fetch,
-    Fetched,
-    Inventory,
-    RecordBatch,
-    Survey,
-)
+from pistage.wire.log_replication import Extent, Fetch, Fetched, RecordBatch
 
 log = logging.getLogger(__name__)
 
 SURVEYED_AT_ONCE = 128
 LISTED_AT_ONCE = 500  # runs in one page of an inventory
-_ASK_S = 2.0  # timeout of a survey
-_FETCH_S = 15.0  # timeout of a request for records or for an inventory
+_FETCH_S = 15.0  # timeout of a request for records
 _FETCHES_AT_ONCE = 4
 _UNSTORED_BYTES_MAX = 64 * limits.MIB
 _RUNS_MAX = 4096  # with this many runs in memory, idle ones are evicted
-_SWEEP_PAUSE_S = 0.05
-_SWEPT_AT_ONCE = 64  # the periodic comparison with a follower pauses while more runs than this await their repair
-_NEVER = float("-inf")  # a follower's `compared_at` if it was never compared, or has been unreachable since
+_REPAIRS_QUEUED_MAX = 64  # further repairs pause while more runs than this wait to be surveyed or sent
+_REPAIR_PAUSE_S = 0.05
 #: Returns those of the given runs whose logs have been dropped, according to the state.
 FindDroppedRuns = Callable[[Sequence[str]], Awaitable[Collection[str]]]
 
@@ -123,16 +98,16 @@ class ReplicationLeader:
         inventory: StateInventory | None = None,
     ) -> None:
         self.term = group.term
-        self._dropped = dropped
+        self._find_dropped = dropped
         self._timing = timing
         self._inventory = inventory
         self._group = group
         self._store = store
         self._transport = transport
-        self._replicas = replicas
+        self._quorum = LogQuorum(group, store, transport, term=self.term, replicas=replicas, timing=timing)
         self._runs: dict[str, ReplicatedRun] = {}
         self._to_survey: dict[str, ReplicatedRun] = {}
-        self._has_requests = asyncio.Event()
+        self._has_runs_to_survey = asyncio.Event()
         self._has_frames = asyncio.Event()
         self._feed_policy = FeedPolicy(timing.slow_follower_s)
         self._fetch_slots = asyncio.Semaphore(_FETCHES_AT_ONCE)
@@ -157,7 +132,7 @@ class ReplicationLeader:
         else:
             self._unstored_bytes += len(frame.data)
             run.unstored.append(UnstoredFrame(frame, answer, deadline_in(self._timing.append_timeout_s)))
-            self._request_survey(run, is_written=True)
+            self._request_survey(run, should_open=True)
         return answer
 
     async def readable(self, run_id: str) -> int:
@@ -207,26 +182,14 @@ class ReplicationLeader:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._follow_membership())
             tasks.create_task(self._survey_runs())
-            tasks.create_task(self._expire_frames())
+            tasks.create_task(self._check_frames_periodically())
 
     # --- frames -------------------------------------------------------------------------------------------------
-
-    @property
-    def _voters(self) -> frozenset[str]:
-        return frozenset(self._group.membership.voters)
-
-    @property
-    def _copies_needed(self) -> int:
-        """Return how many masters, including this one, must store a frame before it is acknowledged."""
-        return min(self._replicas, len(self._group.membership.voters))
-
-    @property
-    def _others(self) -> list[str]:
-        return [node_id for node_id in self._group.membership.members if node_id != self._group.node_id]
 
     async def _write(
         self, run: ReplicatedRun, frame: OutputFrame | OutputGap, answer: asyncio.Future[AppendResult]
     ) -> None:
+        """Queue a frame for this master's disk. `_on_written` continues once it is there."""
         run.writing_count += 1
         try:
             local = await self._store.append(run.run_id, frame, term=self.term)
@@ -254,19 +217,20 @@ class ReplicationLeader:
             run.stored_at = time.monotonic()
             run.unreplicated.append(UnreplicatedFrame(appended, answer, run.stored_at))
             self._acknowledge(run)
-            self._feed_policy.offer(run, self._copies_needed - 1, self._voters)  # one copy is this master's
+            followers_needed = self._quorum.copies_needed - 1  # one copy is this master's
+            self._feed_policy.offer(run, followers_needed, self._quorum.voters)
 
     def _acknowledge(self, run: ReplicatedRun) -> None:
-        if run.acknowledge(self._copies_needed, self._voters - {self._group.node_id}):
+        if run.acknowledge(self._quorum.copies_needed, self._quorum.voters - {self._group.node_id}):
             self._store.signals.wake(run.run_id)
 
-    async def _expire_frames(self) -> None:
+    async def _check_frames_periodically(self) -> None:
         """Periodically send the postponed copies, and fail the frames that have waited too long.
 
         A lone master pauses this while it has no frames.
         """
         while True:
-            if not self._others and all(run.is_idle for run in self._runs.values()):
+            if not self._quorum.followers and all(run.is_idle for run in self._runs.values()):
                 self._has_frames.clear()
                 await self._has_frames.wait()
             await asyncio.sleep(self._timing.check_interval_s)
@@ -286,10 +250,11 @@ class ReplicationLeader:
             fail_future(unstored.answer, self._unavailable("logs cannot be replicated now"))
 
     def _unavailable(self, what: str) -> PistageError:
-        known = [f"{feed.node_id}: {feed.last_error}" for feed in self._feed_policy.feeds.values() if feed.last_error]
-        reasons = "; ".join(known) or self._last_error or "they are slow"
+        feeds = self._feed_policy.feeds.values()
+        feed_errors = [f"{feed.node_id}: {feed.last_error}" for feed in feeds if feed.last_error]
+        reasons = "; ".join(feed_errors) or self._last_error or "they are slow"
         return PistageError(
-            Code.UNAVAILABLE, f"{what}: {self._copies_needed} masters must store the log; {reasons}"[:1000]
+            Code.UNAVAILABLE, f"{what}: {self._quorum.copies_needed} masters must store the log; {reasons}"[:1000]
         )
 
     # --- members ------------------------------------------------------------------------------------------------
@@ -298,9 +263,9 @@ class ReplicationLeader:
         """Keep one feed running for each other master, as masters join and leave."""
         async with asyncio.TaskGroup() as group:
             tasks: dict[str, asyncio.Task[None]] = {}
-            voters = self._voters
+            voters = self._quorum.voters
             while True:
-                others = self._others
+                others = self._quorum.followers
                 departed = [node_id for node_id in tasks if node_id not in others]
                 for node_id in departed:
                     tasks.pop(node_id).cancel()
@@ -321,7 +286,7 @@ class ReplicationLeader:
                         if run.is_open:
                             feed.offer(run)
                 previous_voters = voters
-                voters = self._voters
+                voters = self._quorum.voters
                 if voters != previous_voters:  # waiting frames may have enough copies now
                     for run in self._runs.values():
                         self._acknowledge(run)
@@ -332,7 +297,7 @@ class ReplicationLeader:
 
         With no other masters there is nothing to replicate, so this waits for a role or membership change instead.
         """
-        if self._others:
+        if self._quorum.followers:
             await asyncio.sleep(seconds)
         else:
             await self._group.until_role_changes()
@@ -359,22 +324,23 @@ class ReplicationLeader:
             del self._runs[run_id]
             self._feed_policy.forget(run_id)
 
-    def _request_survey(self, run: ReplicatedRun, *, is_written: bool = False) -> None:
-        run.is_written |= is_written
+    def _request_survey(self, run: ReplicatedRun, *, should_open: bool = False) -> None:
+        """Queue a run for its survey and catch-up. With `should_open`, the run is opened afterwards."""
+        run.is_written |= should_open
         if not run.is_catching_up:
             self._to_survey[run.run_id] = run
-            self._has_requests.set()
+            self._has_runs_to_survey.set()
 
     async def _survey_runs(self) -> None:
         """Survey the requested runs in batches, which shrink if large runs or slow disks exceed the timeout."""
         size = SURVEYED_AT_ONCE
         async with asyncio.TaskGroup() as group:
             while True:
-                await self._has_requests.wait()
-                self._has_requests.clear()
+                await self._has_runs_to_survey.wait()
+                self._has_runs_to_survey.clear()
                 while batch := list(islice(self._to_survey.values(), size)):
                     try:
-                        ours, theirs = await self._survey([run.run_id for run in batch])
+                        copies_by_run = await self._quorum.survey([run.run_id for run in batch])
                     except PistageError as refusal:
                         self._last_error = str(refusal)
                         size = max(1, len(batch) // 2)
@@ -384,62 +350,17 @@ class ReplicationLeader:
                     for run in batch:
                         del self._to_survey[run.run_id]
                         run.is_catching_up = True
-                        known = {node_id: found[run.run_id] for node_id, found in theirs.items()}
-                        group.create_task(self._catch_up(run, ours[run.run_id], known))
+                        group.create_task(self._catch_up(run, copies_by_run[run.run_id]))
 
-    async def _survey(self, run_ids: Sequence[str]) -> tuple[_ExtentsByRun, Mapping[str, _ExtentsByRun]]:
-        """Find out how much of each run's log every master has.
-
-        Return this master's results, and those of the other masters by node id.
-
-        Raises PistageError if too few other masters respond.
-        """
-        ours = {extent.run_id: extent for extent in await self._store.survey(self.term, run_ids)}
-        answers_needed = len(self._voters) - self._copies_needed + 1  # n - r + 1; see the module's docstring
-        if self._group.node_id in self._voters:
-            answers_needed -= 1  # this master has already answered
-        answers = await self._ask_all(Survey(self.term, tuple(run_ids)), answers_needed)
-        theirs = {}
-        for node_id, answer in answers.items():
-            found = {extent.run_id: extent for extent in answer.extents} if isinstance(answer, Extents) else {}
-            if found.keys() == ours.keys():
-                theirs[node_id] = found
-        if len(self._voters & theirs.keys()) < answers_needed:
-            message = f"{answers_needed} other masters must report how much of this log they have"
-            raise PistageError(Code.UNAVAILABLE, message)
-        return ours, theirs
-
-    async def _ask_all(self, question: CopyQuestion, needed: int) -> dict[str, CopyAnswer]:
-        """Send a log replication request to all other masters, and return their responses by node id.
-
-        Once `needed` voting masters have responded, wait only briefly for the rest.
-        """
-        answers: dict[str, CopyAnswer] = {}
-
-        async def ask(node_id: str) -> None:
-            with contextlib.suppress(PistageError):
-                answers[node_id] = await self._transport.ask(node_id, question, _ASK_S)
-
-        async with asyncio.TaskGroup() as group:
-            pending = {group.create_task(ask(node_id)) for node_id in self._others}
-            until = deadline_in(_ASK_S)
-            while pending and (left_s := until - time.monotonic()) > 0:
-                _, pending = await asyncio.wait(pending, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
-                if len(self._voters & answers.keys()) >= needed:
-                    until = min(until, deadline_in(self._timing.stragglers_s))
-            for task in pending:
-                task.cancel()
-        return answers
-
-    async def _catch_up(self, run: ReplicatedRun, ours: Extent, theirs: Mapping[str, Extent]) -> None:
-        """Copy the best log of a surveyed run, and open the run if it is to be written. On failure, survey it again."""
+    async def _catch_up(self, run: ReplicatedRun, copies: LogCopies) -> None:
+        """Copy the best log of a surveyed run, and open the run if that was requested. On failure, survey it again."""
+        ours = copies.ours
         try:
-            best = max(theirs, key=lambda node_id: theirs[node_id].rank, default=None)
-            if best is not None and theirs[best].rank > ours.rank:
+            if (source := copies.master_with_better_copy()) is not None:
                 async with self._fetch_slots:
-                    ours = await self._fetch_missing(run.run_id, best, theirs[best], ours.count)
+                    ours = await self._fetch_missing(run.run_id, source, copies.theirs[source], ours.count)
             is_opening = run.is_written  # read once, because a write may be requested during the next await
-            if is_opening and self._others:
+            if is_opening and self._quorum.followers:
                 # If the log has records of earlier terms, this appends an empty record of this term. Copies are ranked
                 # by their last term, so this one then outranks any copy that an earlier leader left on another master.
                 ours = await self._store.begin_term(run.run_id, self.term)
@@ -453,7 +374,7 @@ class ReplicationLeader:
         run.count = run.found_count = ours.count
         run.caught_up.set()
         if is_opening:
-            await self._open(run, ours, theirs)
+            await self._open(run, ours, copies.theirs)
         elif run.is_written:  # a write was requested too late for this catch-up to open the run
             self._request_survey(run)
 
@@ -492,76 +413,46 @@ class ReplicationLeader:
             # `stubs` are pointers to logs that are only in the archive.
             batch = RecordBatch(run_id, start, before, answer.records, answer.data, answer.stubs)
             (fit,) = await self._store.extend(self.term, (batch,))
-            start = fit.count
+            start = fit.count  # the new length of this master's copy, or the record from which to try again
         (ours,) = await self._store.survey(self.term, (run_id,))
         if ours.rank < target.rank:
             raise PistageError(Code.UNAVAILABLE, f"master {node_id} has less of this log than it reported")
         return ours
 
-    # --- anti-entropy -------------------------------------------------------------------------------------------
+    # --- repairing older logs -----------------------------------------------------------------------------------
 
     async def _serve_follower(self, feed: FollowerFeed) -> None:
         """Send new logs to a follower, and periodically compare the older logs and repair any differences."""
-        name = f"logs-of-{quote(feed.node_id, safe='')}"
-        # Repairs go from new runs to old ones, so an interrupted repair leaves the oldest runs undone. The scan
-        # therefore also checks those once.
-        find_oldest_page = self._inventory.after_oldest if self._inventory else None
-        scan = LogScan(self._store.directory, name, partial(self._compare_with, feed), oldest=find_oldest_page)
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(feed.serve())
-            tasks.create_task(scan.check_all())
-            while True:
-                if time.monotonic() - feed.compared_at > self._timing.sweep_interval_s:
-                    try:
-                        await scan.check_recent()
-                    except PistageError:  # the follower may return with fewer logs
-                        feed.compared_at = _NEVER  # so the next round tries again
-                    else:
-                        feed.compared_at = time.monotonic()
-                await asyncio.sleep(self._timing.sweep_check_s)
+        comparison = FollowerComparison(
+            feed=feed,
+            term=self.term,
+            store=self._store,
+            inventory=self._inventory,
+            transport=self._transport,
+            timing=self._timing,
+            runs=self._runs,
+            page_runs_max=LISTED_AT_ONCE,
+            find_dropped=self._find_dropped,
+            repair=partial(self._start_repair, feed),
+        )
+        await comparison.serve_with_feed()
 
-    async def _compare_with(self, feed: FollowerFeed, before: str, limit: int) -> tuple[str, bool]:
-        """Compare one page of logs with a follower, and start to repair the differences. This is a `ScanStep`.
-
-        The page has up to `limit` runs that are older than the run `before`, or the newest runs if that is "". Return
-        the next page's `before`, or "" after the last page, and whether the next page probably differs too.
-        """
-        limit = min(limit, LISTED_AT_ONCE)
-        # For each run that is open in this term, the number of records that the follower has acknowledged.
-        acknowledged = {run.run_id: run.position_of(feed.node_id).match for run in self._runs.values() if run.is_open}
-        answer = await self._transport.ask(feed.node_id, Inventory(self.term, before, limit), _FETCH_S)
-        assert isinstance(answer, Extents)
-        ours = await (self._inventory or self._store).inventory(before, limit)
-        differing, next_before = differing_runs(ours, answer.extents, limit)
-        # Skip runs whose logs were dropped. One master may have deleted them already, and they must not be copied
-        # back from the other.
-        dropped = await self._dropped(list(differing)) if differing else ()
-        differing = {run_id: count for run_id, count in differing.items() if run_id not in dropped}
-        for run_id, followers_count in differing.items():
-            has_lost = followers_count < acknowledged.get(run_id, 0)
-            await self._resync(run_id, feed, followers_count, has_lost=has_lost)
-        # Run ids sort by age, so the ids below `next_before` belong to the next page.
-        with_logs = {one.run_id for one in (*ours, *answer.extents) if one.count and one.run_id >= next_before}
-        return next_before, _next_page_may_differ(feed, with_logs, differing=set(differing), opened=set(acknowledged))
-
-    async def _resync(self, run_id: str, feed: FollowerFeed, count: int, *, has_lost: bool) -> None:
-        """Start to repair a follower's copy of a run, which has `count` records. Wait while too many are pending."""
-        while len(self._to_survey) + len(feed.due) > _SWEPT_AT_ONCE:
+    async def _start_repair(self, feed: FollowerFeed, copy: DifferingCopy) -> None:
+        """Start to repair a follower's copy of a run's log. First wait while too many runs are queued."""
+        while len(self._to_survey) + len(feed.due) > _REPAIRS_QUEUED_MAX:
             if feed.last_error:
                 raise PistageError(Code.UNAVAILABLE, feed.last_error)
-            await asyncio.sleep(_SWEEP_PAUSE_S)
-        run = self._run_of(run_id)
+            await asyncio.sleep(_REPAIR_PAUSE_S)
+        run = self._run_of(copy.run_id)
         position = run.position_of(feed.node_id)
-        if has_lost and run.is_open:  # the follower has less than it acknowledged: its disk was replaced or damaged
-            log.warning("run=%s master=%s has lost logs: sending them again", run_id, feed.node_id)
-            position.match = position.next = count
-        if not run.is_open:  # only an open run is sent to the followers, so have it opened
-            self._request_survey(run, is_written=True)
-        elif position.match < run.count:
+        if not run.is_open:  # only an open run is sent to the followers
+            self._request_survey(run, should_open=True)
+            return
+        if copy.has_lost_records:
+            log.warning("run=%s master=%s has lost logs: sending them again", copy.run_id, feed.node_id)
+            position.match = position.next = copy.count
+        if position.match < run.count:
             feed.offer(run)
-
-
-_ExtentsByRun = Mapping[str, Extent]
 
 
 def not_leader_error() -> PistageError:
@@ -569,18 +460,3 @@ def not_leader_error() -> PistageError:
     return PistageError(
         Code.UNAVAILABLE, "this master is not the leader", hint="the upload continues with the next leader"
     )
-
-
-def _next_page_may_differ(feed: FollowerFeed, with_logs: set[str], *, differing: set[str], opened: set[str]) -> bool:
-    """Guess from one page of a comparison whether the follower lacks older logs too.
-
-    `with_logs` has the ids of the page's runs that have logs, and `differing` those whose copies differ. The runs in
-    `opened` are being sent anyway, so they say little about older logs. They count only if the page has no other runs.
-    """
-    if not with_logs:
-        return False
-    unopened = with_logs - opened
-    if unopened:
-        return is_backlog(len(unopened & differing), len(unopened))
-    was_away = feed.compared_at == _NEVER
-    return was_away or is_backlog(len(differing), len(with_logs))

@@ -15,9 +15,7 @@ Four methods update the index and repair bundles. They differ in which bundles t
 - `check` takes all bundles, a page at a time.
 - `retry` takes those that are marked as incomplete, which `BlockIndex.failed` lists.
 
-For each bundle, `BlockIndex.record` takes the list of its blocks, an empty list if it is unread, or None to remove it
-from the index. Its argument `has_failed` marks the bundles as incomplete. The index does blocking I/O, so its methods
-are called through `BlockStore.run`, which uses a worker thread.
+The index does blocking I/O, so its methods are called through `BlockStore.run`, which uses a worker thread.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ import asyncio
 import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Final
 
 from pistage.core.machine import Outcome
@@ -38,6 +35,7 @@ from pistage.master.files.placement import belongs_to
 from pistage.master.files.store import BlockStore
 from pistage.master.state.block_index import BlockIndex, BlockQueue
 from pistage.master.state.queries import artifact_queries, file_queries
+from pistage.value import Frozen
 from pistage.wire.bundles import unpack_root
 
 log = logging.getLogger(__name__)
@@ -51,6 +49,16 @@ ARCHIVE_WORK_KEPT_S: Final = 86_400.0
 _CHANGED_MAX: Final = 100_000  # above this, the names are dropped and the index is compared with the state
 _FETCHED_AT_ONCE: Final = 4
 _NAMED_AT_ONCE: Final = 20  # artifacts listed per log line
+_REMOVE_FROM_INDEX: Final = None  # for `BlockIndex.record`, in place of a bundle's blocks
+#: For each bundle that the state uses: the time of its newest artifact, or None if only caches use it.
+_BundlesInUse = Mapping[str, int | None]
+
+
+class _Repair(Frozen):
+    """The result of fetching what this master lacks of one bundle."""
+
+    digests: list[bytes]  # the bundle's blocks; empty if its root could not be read
+    error: PistageError | None  # the first error
 
 
 class BundleTracker:
@@ -64,8 +72,8 @@ class BundleTracker:
         self._blocks = blocks
         self._files = files
         self.index = index
-        self._changed: set[str] = set()
-        self._reported: set[str] = set()  # bundles already reported as lost
+        self._changed: set[str] = set()  # the bundles that await `catch_up`
+        self._reported_as_lost: set[str] = set()
         self._lock = asyncio.Lock()
         self.fetched = 0
         self.deferred = 0
@@ -131,8 +139,8 @@ class BundleTracker:
                 stored = await file_queries.bundle_names(snapshot, after, count)
             indexed = await self._blocks.run(self.index.names, after, count)
             page = sorted({*stored, *indexed})[:count]
-            agreed = set() if is_thorough else set(stored).intersection(indexed)
-            await self._update([name for name in page if name not in agreed])
+            in_both = set() if is_thorough else set(stored).intersection(indexed)
+            await self._update([name for name in page if name not in in_both])
         return page[-1] if len(page) == count else ""
 
     async def retry(self, *, is_unread: bool) -> None:
@@ -143,7 +151,7 @@ class BundleTracker:
         for digest in self._files.damaged.copy():  # the blocks whose local copy was found to be corrupt
             self._files.damaged.discard(digest)
             if belongs_to(self._replica.node_id, digest, self._replica.membership.members):
-                error = await self._fetch(digest)
+                error = await self._fetch_block(digest)
                 if error is not None and error.code in TRANSIENT_CODES:
                     self._files.damaged.add(digest)
         while names := await self._blocks.run(lambda: self.index.failed(PAGE, is_unread=is_unread)):
@@ -158,62 +166,70 @@ class BundleTracker:
         if not names:
             return
         async with self._replica.reader.single() as snapshot:
-            # For each bundle that is in use: the time of its newest artifact, or None if only caches use it.
-            stored = await file_queries.stored_bundles(snapshot, names)
+            in_use = await file_queries.stored_bundles(snapshot, names)
         if self.index.has_archive:
-            await self._queue_for_archive(stored)
-        # `_read` is a generator, so it reads the disk in the worker thread. `incomplete` is filled only by then.
-        incomplete: list[str] = []
-        records = self._read(names, stored, incomplete)
-        await self._blocks.run(self.index.record, records)
-        errors: dict[str, PistageError] = {}
-        for begin in range(0, len(incomplete), _FETCHED_AT_ONCE):
-            some = incomplete[begin : begin + _FETCHED_AT_ONCE]
-            results = await asyncio.gather(*map(self._repair, some))
-            for name, (digests, error) in zip(some, results, strict=True):
-                is_cache = stored[name] is None
-                if error is not None and not _is_lost_cache(error, is_cache=is_cache):
-                    errors[name] = error
-                await self._record_repair(name, digests, has_failed=name in errors)
+            await self._queue_for_archive(in_use)
+        incomplete = await self._index_from_disk(names, in_use)
+        errors = await self._repair_and_index(incomplete, in_use)
         self.deferred += sum(error.code in TRANSIENT_CODES for error in errors.values())
         await self._report_errors(names, errors)
 
-    async def _record_repair(self, name: str, digests: list[bytes], *, has_failed: bool) -> None:
-        """Record a bundle in the index after a repair. `digests` is empty if its root could not be read.
-
-        `has_failed` is false after a successful repair, and also for a cache that is lost for good.
-        """
-        # Remove a cache whose root is lost from the index. A step may store it again under the same name, and `compare`
-        # would not read its new blocks if the index still had that name.
-        is_cache_without_root = not digests and not has_failed  # for an artifact, an unreadable root is a failure
-        recorded = None if is_cache_without_root else digests
-        await self._blocks.run(self.index.record, [(name, recorded)], has_failed)
-
-    async def _queue_for_archive(self, stored: Mapping[str, int | None]) -> None:
-        """Queue the bundles of recent artifacts for the archive. `stored` is as in `_update`."""
+    async def _queue_for_archive(self, in_use: _BundlesInUse) -> None:
+        """Queue the bundles of recent artifacts for the archive. Caches have no time, so they are left out."""
         since_ms = self._replica.now_ms() - ARCHIVE_WORK_KEPT_S * 1000
-        recent = [name for name, at in stored.items() if (at or 0) > since_ms]  # a cache has no time, so it is left out
+        recent = [name for name, at in in_use.items() if (at or 0) > since_ms]
         valid = [name for name in recent if DIGEST.fullmatch(name)]
         queued = dict.fromkeys(map(bytes.fromhex, valid), time.time())
         await self._blocks.run(self.index.enqueue, BlockQueue.ARCHIVE, queued)
 
-    def _read(
-        self, names: Sequence[str], stored: Mapping[str, int | None], incomplete: list[str]
-    ) -> Iterator[tuple[str, list[bytes] | None]]:
-        """Yield what the index must record about each bundle, or add the bundle to `incomplete`. This blocks."""
-        for name in names:
-            if name not in stored:
-                yield name, None
-                continue
-            digests: list[bytes] = []
-            with suppress(ValueError, PistageError):  # the name is no digest, or the root is missing or invalid
-                digests = blocks_in(bytes.fromhex(name), self._files.read(bytes.fromhex(name)) or b"")
-            if digests and not self._missing(digests):
-                yield name, digests
-            else:
-                incomplete.append(name)
+    async def _index_from_disk(self, names: Sequence[str], in_use: _BundlesInUse) -> list[str]:
+        """Add the complete bundles to the index, and remove the unused ones. Return the rest, which are incomplete."""
+        incomplete: list[str] = []
 
-    def _missing(self, digests: Sequence[bytes]) -> list[bytes]:
+        # This is a generator, so that it reads the disk in the worker thread.
+        def index_changes() -> Iterator[tuple[str, list[bytes] | None]]:
+            for name in names:
+                if name not in in_use:
+                    yield name, _REMOVE_FROM_INDEX
+                elif digests := self._blocks_if_complete(name):
+                    yield name, digests
+                else:
+                    incomplete.append(name)
+
+        await self._blocks.run(self.index.record, index_changes())
+        return incomplete
+
+    def _blocks_if_complete(self, name: str) -> list[bytes] | None:
+        """Return the blocks of a bundle, or None if it is incomplete. This blocks."""
+        try:
+            root = bytes.fromhex(name)
+            digests = blocks_in(root, self._files.read(root) or b"")
+        except (ValueError, PistageError):  # the name is no digest, or the root is missing or invalid
+            return None
+        return None if self._missing_blocks(digests) else digests
+
+    async def _repair_and_index(self, names: Sequence[str], in_use: _BundlesInUse) -> dict[str, PistageError]:
+        """Repair incomplete bundles, and record the results in the index. Return the errors, by bundle."""
+        errors: dict[str, PistageError] = {}
+        for begin in range(0, len(names), _FETCHED_AT_ONCE):
+            batch = names[begin : begin + _FETCHED_AT_ONCE]
+            repairs = await asyncio.gather(*map(self._repair, batch))
+            for name, repair in zip(batch, repairs, strict=True):
+                if repair.error is None:
+                    await self._record(name, repair.digests, is_incomplete=False)
+                elif in_use[name] is None and repair.error.code not in TRANSIENT_CODES:
+                    # A lost cache is no failure: the next step that uses it stores it again, maybe under the same name.
+                    # If its root is lost, it must leave the index, or `compare` would not read its new blocks.
+                    await self._record(name, repair.digests or _REMOVE_FROM_INDEX, is_incomplete=False)
+                else:
+                    errors[name] = repair.error
+                    await self._record(name, repair.digests, is_incomplete=True)
+        return errors
+
+    async def _record(self, name: str, digests: list[bytes] | None, *, is_incomplete: bool) -> None:
+        await self._blocks.run(self.index.record, [(name, digests)], is_incomplete)
+
+    def _missing_blocks(self, digests: Sequence[bytes]) -> list[bytes]:
         """Return the data blocks of a bundle that this master should store but lacks. This blocks."""
         node_id = self._replica.node_id
         members = self._replica.membership.members
@@ -221,23 +237,23 @@ class BundleTracker:
         ours = [digest for digest in data_blocks if belongs_to(node_id, digest, members)]
         return sorted(set(ours).difference(self._files.present(ours)))
 
-    async def _repair(self, name: str) -> tuple[list[bytes], PistageError | None]:
-        """Fetch what this master lacks of a bundle. Return its blocks, if they are known, and the first error."""
+    async def _repair(self, name: str) -> _Repair:
+        """Fetch what this master lacks of a bundle."""
         try:
             root = bytes.fromhex(name)
-            digests = blocks_in(root, await self._root(root))
+            digests = blocks_in(root, await self._fetch_root(root))
         except PistageError as error:
-            return [], error
+            return _Repair(digests=[], error=error)
         except ValueError:
-            return [], PistageError(Code.INVALID, f"{name[:100]!r} is not a digest")
-        missing = await self._blocks.run(self._missing, digests)
+            return _Repair(digests=[], error=PistageError(Code.INVALID, f"{name[:100]!r} is not a digest"))
+        missing = await self._blocks.run(self._missing_blocks, digests)
         first_error = None
         for begin in range(0, len(missing), _FETCHED_AT_ONCE):
-            errors = await asyncio.gather(*map(self._fetch, missing[begin : begin + _FETCHED_AT_ONCE]))
+            errors = await asyncio.gather(*map(self._fetch_block, missing[begin : begin + _FETCHED_AT_ONCE]))
             first_error = first_error or next(filter(None, errors), None)
-        return digests, first_error
+        return _Repair(digests=digests, error=first_error)
 
-    async def _root(self, digest: bytes) -> bytes:
+    async def _fetch_root(self, digest: bytes) -> bytes:
         """Read a root block, and store it here. Every master stores every root, to build its index from local data."""
         if (packed := await self._blocks.get_here(digest)) is None:
             packed = await self._blocks.get(digest)
@@ -248,7 +264,7 @@ class BundleTracker:
                 log.warning("could not store a local copy of a bundle's root block: %s", refusal)
         return packed
 
-    async def _fetch(self, digest: bytes) -> PistageError | None:
+    async def _fetch_block(self, digest: bytes) -> PistageError | None:
         """Read a block, which makes the store keep a copy on this master. Return an error if that did not work."""
         try:
             await self._blocks.get(digest)
@@ -262,23 +278,27 @@ class BundleTracker:
     async def _report_errors(self, checked: Sequence[str], errors: Mapping[str, PistageError]) -> None:
         """Log every artifact that has been lost since it was last checked."""
         lost = [bundle for bundle, error in errors.items() if error.code not in TRANSIENT_CODES]
-        later = [error for error in errors.values() if error.code in TRANSIENT_CODES]
-        if later:
-            log.warning("could not fetch the missing blocks of %d artifacts; will retry: %s", len(later), later[0])
-        named: list[str] = []
+        transient_errors = [error for error in errors.values() if error.code in TRANSIENT_CODES]
+        if transient_errors:
+            log.warning(
+                "could not fetch the missing blocks of %d artifacts; will retry: %s",
+                len(transient_errors),
+                transient_errors[0],
+            )
+        titles: list[str] = []
         for bundle in lost:
-            if bundle not in self._reported:
+            if bundle not in self._reported_as_lost:
                 async with self._replica.reader.snapshot() as snapshot:
                     keys = await artifact_queries.with_bundle(snapshot, bundle)
-                    named += [await file_queries.artifact_title(snapshot, key) for key in keys]
+                    titles += [await file_queries.artifact_title(snapshot, key) for key in keys]
         # Forget the bundles that are no longer lost, so that another loss would be reported.
-        self._reported.difference_update(checked)
-        self._reported.update(lost)
-        for begin in range(0, len(named), _NAMED_AT_ONCE):
+        self._reported_as_lost.difference_update(checked)
+        self._reported_as_lost.update(lost)
+        for begin in range(0, len(titles), _NAMED_AT_ONCE):
             log.error(
                 "artifacts whose files are lost: %s (no master has all their blocks). Extract files/ from a backup,"
                 " or remove them with `pistage artifact rm`; until then, old files may not be deleted",
-                ", ".join(named[begin : begin + _NAMED_AT_ONCE]),
+                ", ".join(titles[begin : begin + _NAMED_AT_ONCE]),
             )
 
 
@@ -286,8 +306,3 @@ def blocks_in(root: bytes, packed: bytes) -> list[bytes]:
     """Return the distinct digests of a bundle's blocks, with the root last. `packed` is the content of the root."""
     unpacked = unpack_root(packed)
     return [*dict.fromkeys(block.digest for block in (*unpacked.contents, *unpacked.entries)), root]
-
-
-def _is_lost_cache(error: PistageError, *, is_cache: bool) -> bool:
-    """Return whether a cache is permanently lost. That is no failure: the next step that uses it stores it again."""
-    return is_cache and error.code not in TRANSIENT_CODES

@@ -68,6 +68,20 @@ class ResolvedTag(Frozen):
     problem: str = ""
 
 
+class _Outage(Frozen):
+    """A period in which a registry is not asked, because a request has failed."""
+
+    ends_s: float  # monotonic
+    reason: str
+
+
+class _LateAnswer(Frozen):
+    """A registry's answer, saved for later tasks in case the task that asked has stopped waiting."""
+
+    local: str  # the pin of the local copy at the time of the lookup
+    pin: str
+
+
 class TagResolver:
     """Resolves image names, such as `alpine:3`, to immutable references (digests or image ids).
 
@@ -80,10 +94,8 @@ class TagResolver:
     def __init__(self, source: ImageSource, default: str | None = None) -> None:
         self.source = source
         self.default = None if default is None else PullPolicy(default)
-        self._outages: dict[str, tuple[float, str]] = {}  # by registry: the monotonic end time and the reason
-        # For each image name: the reference of the local copy at the time of the lookup, and the reference that the
-        # registry returned.
-        self._slow_answers: dict[str, tuple[str, str]] = {}
+        self._outages: dict[str, _Outage] = {}  # by registry
+        self._late_answers: dict[str, _LateAnswer] = {}  # by image name
 
     async def resolve(
         self, name: str, policy: PullPolicy | None, find_auth: FindAuth, *, looks_up_missing: bool
@@ -110,7 +122,7 @@ class TagResolver:
             return await self._resolve_always(name, find_auth, local)
         if self._needs_no_lookup(name, local):
             return ResolvedTag(pin=local)
-        return await self._look_up(name, find_auth, local, fallback=local)
+        return await self._look_up_or_fall_back(name, find_auth, local, fallback=local)
 
     def _needs_no_lookup(self, name: str, local: str) -> bool:
         """Return whether no registry can have a newer image: `name` has a digest, or the image is only local."""
@@ -122,7 +134,7 @@ class TagResolver:
     async def _resolve_always(self, name: str, find_auth: FindAuth, local: str) -> ResolvedTag:
         """Resolve `name` for the policy `always`, which never falls back to the local copy."""
         if self.source.is_remote:  # the machine that pulls may reach the registry even if the agent does not
-            return await self._look_up(name, find_auth, local, fallback="")
+            return await self._look_up_or_fall_back(name, find_auth, local, fallback="")
         # `look_up` may return an untraced copy if it was built locally. `always` needs the registry's image instead.
         traced_local = "" if name in self.source.untraced else local
         auth = await find_auth()
@@ -132,58 +144,61 @@ class TagResolver:
             reason = f"image {name} could not be pulled (pull: always): {mask_password(str(error), auth)}"
             raise ExecutionError(FailureClass.PULL, reason) from None
 
-    async def _look_up(self, name: str, find_auth: FindAuth, local: str, *, fallback: str) -> ResolvedTag:
+    async def _look_up_or_fall_back(self, name: str, find_auth: FindAuth, local: str, *, fallback: str) -> ResolvedTag:
         """Ask the registry for a pin. Return `fallback` with the problem if it fails, is slow, or has an outage."""
         registry = registry_of(name)
-        fallback = self._updated_by_slow_answer(name, fallback)
+        late_answer = self._late_answers.get(name)
+        if fallback and late_answer is not None and late_answer.local == fallback:
+            fallback = late_answer.pin
         self._forget_past_outages()
         if registry in self._outages:
-            _, outage_reason = self._outages[registry]
-            return ResolvedTag(pin=fallback, problem=outage_reason)
+            return ResolvedTag(pin=fallback, problem=self._outages[registry].reason)
         auth = await find_auth()
-        answered = asyncio.Event()
-        started = time.monotonic()
-        lookup = start_in_group(self.background, self._ask(name, auth, local, answered))
-        with suppress(TimeoutError):
-            await asyncio.wait_for(answered.wait(), _ANSWER_S)
-        outcome: str | Exception
-        if answered.is_set():
-            outcome = await lookup  # this may include a download
-        else:
-            outcome = TimeoutError()  # the lookup continues in the background, for the benefit of later tasks
-        if isinstance(outcome, str):
-            self._slow_answers.pop(name, None)
-            return ResolvedTag(pin=outcome)
-        if isinstance(outcome, TimeoutError):
-            problem = f"{registry} did not answer within 2 s"
-            pause_s = _OUTAGE_S
-        elif isinstance(outcome, RegistryError):
-            problem = mask_password(str(outcome), auth)
-            pause_s = _pause_after(outcome.status, time.monotonic() - started)
-        else:
-            raise outcome
-        if pause_s:  # store a generic reason for other tasks, since the full message may name this project's image
-            self._outages[registry] = (time.monotonic() + pause_s, f"{registry} was just unavailable or rate-limited")
-        return ResolvedTag(pin=fallback, problem=problem)
+        started_s = time.monotonic()
+        try:
+            pin = await self._look_up_with_short_wait(name, auth, local)
+        except TimeoutError:
+            self._start_outage(registry, _OUTAGE_S)
+            return ResolvedTag(pin=fallback, problem=f"{registry} did not answer within 2 s")
+        except RegistryError as error:
+            problem = mask_password(str(error), auth)
+            if pause_s := _pause_after(error.status, time.monotonic() - started_s):
+                self._start_outage(registry, pause_s)
+            return ResolvedTag(pin=fallback, problem=problem)
+        self._late_answers.pop(name, None)  # this answer came in time
+        return ResolvedTag(pin=pin)
 
-    def _updated_by_slow_answer(self, name: str, pin: str) -> str:
-        """Return `pin`, or its replacement if a registry sent one after an earlier task had stopped waiting."""
-        if not pin or name not in self._slow_answers:
-            return pin
-        outdated, newer = self._slow_answers[name]
-        return newer if pin == outdated else pin
+    def _start_outage(self, registry: str, duration_s: float) -> None:
+        # Other tasks get this generic reason, because the real message may name another project's image.
+        reason = f"{registry} was just unavailable or rate-limited"
+        self._outages[registry] = _Outage(ends_s=time.monotonic() + duration_s, reason=reason)
 
     def _forget_past_outages(self) -> None:
         self._outages = {
-            registry: (end_s, reason) for registry, (end_s, reason) in self._outages.items() if end_s > time.monotonic()
+            registry: outage for registry, outage in self._outages.items() if outage.ends_s > time.monotonic()
         }
 
-    async def _ask(self, name: str, auth: RegistryAuth | None, local: str, answered: asyncio.Event) -> str | Exception:
-        """Ask the registry which image `name` refers to, and return an immutable reference or the exception.
+    async def _look_up_with_short_wait(self, name: str, auth: RegistryAuth | None, local: str) -> str:
+        """Return the registry's pin, or raise the error of the lookup.
 
-        The reference is also saved for later tasks, because the current task may have timed out before the response
-        arrived. Without that, an image from a slow registry would never be updated.
+        Raise TimeoutError if the registry does not answer within `_ANSWER_S`. The lookup then continues in the
+        background, because otherwise an image from a slow registry would never be updated.
         """
+        answered = asyncio.Event()
+        lookup = start_in_group(self.background, self._look_up_in_background(name, auth, local, answered))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(answered.wait(), _ANSWER_S)
+        if not answered.is_set():
+            raise TimeoutError
+        pin_or_error = await lookup  # this may include a download
+        if isinstance(pin_or_error, Exception):
+            raise pin_or_error
+        return pin_or_error
+
+    async def _look_up_in_background(
+        self, name: str, auth: RegistryAuth | None, local: str, answered: asyncio.Event
+    ) -> str | Exception:
+        """Return the registry's pin, and save it. Return any error, since raising it would cancel the task group."""
 
         def on_answer() -> None:
             if not deadline.expired():
@@ -193,11 +208,11 @@ class TagResolver:
         try:
             async with asyncio.timeout(_SLOW_ANSWER_S) as deadline:
                 pin = await self.source.look_up(name, auth, local, on_answer)
-        except Exception as error:  # must not cancel the agent's task group
+        except Exception as error:
             return error
         finally:
             answered.set()
-        self._slow_answers[name] = (local, pin)
+        self._late_answers[name] = _LateAnswer(local=local, pin=pin)
         return pin
 
 

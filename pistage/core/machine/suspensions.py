@@ -1,33 +1,20 @@
 """Suspends a branch or repository whose name may have been reused, until an admin renews it.
 
-A branch that was deleted and created again may belong to someone else. A suspended branch does not satisfy the rules
-of secrets, environments and cloud providers that name it exactly, such as `main`. It still satisfies a pattern such as
-`release/*`, because a pattern is meant to cover new branches too.
+A suspension keeps a branch from satisfying the rules of secrets, environments and cloud providers. This module only
+writes suspensions, and `master.secrets.suspended_branches` enforces them when a task needs a secret. There are three
+kinds, each with its own section below:
 
-A branch is also suspended if it was once protected at the Git provider and no longer is. That kind of suspension
-applies to rules with patterns too.
+- Deletion. A branch that was deleted and created again may belong to someone else. It no longer satisfies rules that
+  name it exactly, such as `main`. It still satisfies a pattern such as `release/*`, which covers new branches too.
+- Missing protection. A branch was once protected at the Git provider, and no longer is. This affects patterns too.
+- Unconfirmed move. The Git provider's history does not explain how a branch got to its commit. Only command version 6,
+  which does not track protection, opens this kind.
 
-Two older mechanisms remain for earlier command versions. Version 6 does not track protection, and instead suspends a
-branch whose move the Git provider's history does not explain (`note_move`). Still earlier versions suspend each bound
-secret instead of the branch, in the table `suspension`.
+Each suspension is a row of `branch_suspension`, and is open until `renewed_at` is set. Its `branch` is "" for the whole
+repository. Commits that arrived up to `trusted_until` keep their rights. Despite its name, the column `former_id` holds
+the cause: one of the three constants below, or for a move the commit that the branch came from.
 
-A row of `branch_suspension` is open until `renewed_at` is set. Its `branch` is "" for the whole repository. The column
-`former_id` holds the cause of the suspension, which is a commit id in only one of four cases. The SQL receives the
-cause as the parameter `:before`:
-
-- "": the branch was deleted, so its name may have been reused.
-- a commit id: the branch moved from that commit to `commit_id` (`:after`), and no recorded push explains it yet.
-- "unprotected": the branch has lost its protection.
-- "unanswered": the Git provider has not confirmed that it is still protected.
-
-Commits that arrived up to `trusted_until` (`:until`) keep their rights. `is_named` records that the branch was the
-default branch, or that a rule named it exactly. In the SQL, `:id` is the repository and `:at` the current time.
-
-For example, `main` loses its protection at 10:00 and regains it at 11:00. `note_protection` first opens a row with the
-cause "unprotected", which trusts at most the commits before 10:00. At 11:00 it sets `renewed_at`, and keeps the row.
-
-This module only writes the rows. `master.secrets.suspended_branches` enforces them when a task needs a secret. If the
-Git provider may still explain a move or confirm a protection, the task waits there instead of failing.
+Command versions from before that table suspend each affected secret instead of the branch, in the table `suspension`.
 """
 
 from __future__ import annotations
@@ -43,6 +30,11 @@ from pistage.core.plans.secrets import name_of_value
 from pistage.core.repositories.pushes import RefSpan
 from pistage.errors import Code, PistageError
 
+# The causes of suspensions. The SQL below also has them as literals.
+_DELETED: Final = ""
+_UNPROTECTED: Final = "unprotected"  # the branch has lost its protection
+_UNANSWERED: Final = "unanswered"  # the Git provider has not confirmed that the branch is still protected
+
 #: SQL condition: whether `rule`, of a secret or an environment, lists the repository `repository_id` and the exact name
 #: `branch`. The branch "", which is the whole repository, always counts as listed. An unreadable rule lists nothing.
 NAMES_BRANCH: Final = """
@@ -55,8 +47,23 @@ MOVES: Final = "branch_suspension INDEXED BY unconfirmed_move"
 #: unconfirmed move, "unprotected" or "unanswered".
 IS_UNCONFIRMED: Final = "repository_id = ?1 AND former_id != '' AND renewed_at IS NULL"
 #: SQL condition: whether a suspension is for a missing protection, or a missing answer about it. The `*` matches the
-#: suffix that `_SET_ENDED_ASIDE` adds.
+#: suffix that `_MAKE_ENDED_CAUSE_UNIQUE` adds.
 LACKS_PROTECTION: Final = "(former_id GLOB 'unprotected*' OR former_id GLOB 'unanswered*')"
+
+# SQL conditions: the open suspensions of one branch, and all rows of that branch. :id is the repository's id.
+_OPEN: Final = "repository_id = :id AND branch = :branch AND renewed_at IS NULL"
+_OF_BRANCH: Final = "repository_id = :id AND branch = :branch"
+
+
+# --- deletion --------------------------------------------------------------------------------------------------------
+
+# Selects the secrets that are currently suspended for a branch: those with a row in the older table `suspension`, and
+# those whose rule names the branch while it is suspended for a deletion.
+_SUSPENDED_SECRETS: Final = f"""
+SELECT project, secret FROM suspension WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN}
+UNION SELECT project, name FROM secret, branch_suspension
+WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN} AND former_id = '' AND {NAMES_BRANCH}
+"""
 # For earlier command versions: suspends each secret whose rule names the repository and the branch.
 _SUSPEND_SECRETS: Final = """
 INSERT INTO suspension (project, secret, repository_id, branch, reason)
@@ -67,11 +74,29 @@ WHERE project = (SELECT project FROM repository WHERE id = :id) AND json_valid(r
 ON CONFLICT (project, secret, repository_id, branch) DO UPDATE SET reason = :reason, renewed_at = NULL
 """
 
-# SQL conditions: the open suspensions of one branch, and all rows of that branch.
-_OPEN: Final = "repository_id = :id AND branch = :branch AND renewed_at IS NULL"
-_OF_BRANCH: Final = "repository_id = :id AND branch = :branch"
 
-# --- statements for a branch's protection ---------------------------------------------------------------------------
+def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_until: int = 0) -> None:
+    """Suspend the branch `ref`, or the whole repository if `ref` is "", because its name may have been reused.
+
+    Commits that arrived up to the time `trusted_until` are known to belong to the original branch; with 0, none are.
+    Each affected secret gets an audit log entry. Tags and pull requests are ignored.
+    """
+    if not ref or ref.startswith(BRANCHES):
+        branch = ref.removeprefix(BRANCHES)
+        parameters = {"id": repository_id, "branch": branch, "reason": reason}
+        already_suspended = set(tx.db.execute(_SUSPENDED_SECRETS, parameters))
+        if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
+            _open_suspension(tx, repository_id, branch, cause=_DELETED, reason=reason, trusted_until=trusted_until)
+        else:  # earlier command versions suspend each secret instead
+            tx.db.execute(_SUSPEND_SECRETS, parameters)
+        newly_suspended = set(tx.db.execute(_SUSPENDED_SECRETS, parameters)) - already_suspended
+        for project, key in sorted(newly_suspended):
+            secret = name_of_value(key)  # a secret with several values has keys such as NAME#2
+            # `decide` writes an audit log entry for a change that no user has requested.
+            tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
+
+
+# --- missing protection ----------------------------------------------------------------------------------------------
 
 # `protected_branch` lists the branches that have been seen protected. Only those can lose their protection.
 _REMEMBER_PROTECTION: Final = "INSERT OR IGNORE INTO protected_branch (repository_id, branch) VALUES (:id, :branch)"
@@ -86,56 +111,49 @@ _END_PROTECTION_SUSPENSIONS: Final = (
 # Appends the Raft log index to the cause of an ended suspension: "unprotected" becomes "unprotected 4711". A new
 # suspension with the same cause then gets its own row instead of reopening the old row. That way, the commits that
 # arrived between the two suspensions keep their rights.
-_SET_ENDED_ASIDE: Final = f"""
+_MAKE_ENDED_CAUSE_UNIQUE: Final = f"""
 UPDATE branch_suspension SET former_id = former_id || ' ' || :index
-WHERE {_OF_BRANCH} AND former_id = :before AND renewed_at IS NOT NULL
-"""
-# Forgets that the branch was ever protected, if it is currently suspended for having lost its protection.
-_FORGET_PROTECTION: Final = f"""
-DELETE FROM protected_branch WHERE {_OF_BRANCH}
-AND EXISTS (SELECT 1 FROM branch_suspension WHERE {_OPEN} AND former_id = 'unprotected')
+WHERE {_OF_BRANCH} AND former_id = :cause AND renewed_at IS NOT NULL
 """
 
-# --- statements for opening a suspension ----------------------------------------------------------------------------
 
-# Selects the secrets that are currently suspended for a branch: those with a row in the older table `suspension`, and
-# those whose rule names the branch while it is suspended for a deletion.
-_SUSPENDED_SECRETS: Final = f"""
-SELECT project, secret FROM suspension WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN}
-UNION SELECT project, name FROM secret, branch_suspension
-WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN} AND former_id = '' AND {NAMES_BRANCH}
-"""
-# Whether the branch is the default branch or "", or the rule of a secret or an environment names it exactly. The
-# one-row table in the last line turns :id and :branch into the two columns that `NAMES_BRANCH` reads.
-_IS_NAMED: Final = f"""
-SELECT branch IN ('', default_branch) OR EXISTS (
-  SELECT 1 FROM (SELECT project, rule FROM secret UNION ALL SELECT project, rule FROM environment) AS one
-  WHERE one.project = repository.project AND {NAMES_BRANCH})
-FROM repository JOIN (SELECT :id AS repository_id, :branch AS branch) ON id = repository_id
-"""
-# Opens a suspension with the cause :before.
-#
-# - `MIN(:until, …)` is `trusted_until`. No commit that arrived after the branch's recorded head is trusted, so it is
-#   the time of that head if that is earlier than :until.
-# - `ON CONFLICT` reopens an existing row with the same cause. That can only make the row stricter: `trusted_until`
-#   keeps the earlier time, and `is_named` stays true.
-_SUSPEND_BRANCH: Final = f"""
-INSERT INTO branch_suspension (repository_id, branch, former_id, commit_id, reason, trusted_until, is_named, at)
-VALUES (:id, :branch, :before, :after, :reason,
-  MIN(:until, COALESCE((SELECT at FROM head WHERE repository_id = :id AND ref = 'refs/heads/' || :branch), :until)),
-  ({_IS_NAMED}), :at)
-ON CONFLICT (repository_id, branch, former_id) DO UPDATE SET commit_id = :after, reason = :reason,
-  trusted_until = MIN(trusted_until, excluded.trusted_until), is_named = MAX(is_named, excluded.is_named),
-  at = :at, renewed_at = NULL
-"""
+def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_protected: bool | None) -> None:
+    """Record whether a branch is protected. Losing the protection suspends the branch, and regaining it ends that.
 
-# --- statements for unconfirmed moves (command version 6) -----------------------------------------------------------
+    `is_protected` is None if the Git provider has not answered.
 
-# Makes the branch's unconfirmed move end at the commit :after. Version 6 has no other cause that is not "".
-_EXTEND_MOVE: Final = f"UPDATE branch_suspension SET commit_id = :after WHERE {_OPEN} AND former_id != ''"
+    For example, `main` loses its protection at 10:00 and regains it at 11:00. The first call opens a suspension that
+    trusts at most the commits before 10:00. The second sets its `renewed_at`, and keeps the row.
+    """
+    parameters = {"id": repository_id, "branch": branch, "at": tx.at}
+    # Remove an open "unanswered" suspension. If a new suspension is opened below, it inherits `trusted_until`.
+    trusted_until = _just_before(tx)
+    for (inherited_until,) in tx.db.execute(_DELETE_UNANSWERED, parameters).fetchall():
+        trusted_until = inherited_until
+    if is_protected:
+        tx.db.execute(_REMEMBER_PROTECTION, parameters)
+        tx.db.execute(_END_PROTECTION_SUSPENSIONS, parameters)
+        return
+    was_ever_protected = tx.db.execute(f"SELECT 1 FROM protected_branch WHERE {_OF_BRANCH}", parameters).fetchone()
+    if not was_ever_protected:
+        return
+    if is_protected is None:
+        cause = _UNANSWERED
+        reason = f"the Git provider has not confirmed that branch {branch} is still protected"
+    else:
+        cause = _UNPROTECTED
+        reason = f"branch {branch} lost its protection at the Git provider"
+    tx.db.execute(_MAKE_ENDED_CAUSE_UNIQUE, parameters | {"cause": cause, "index": tx.index})
+    _open_suspension(tx, repository_id, branch, cause=cause, reason=reason, trusted_until=trusted_until)
+
+
+# --- unconfirmed moves (command version 6) ---------------------------------------------------------------------------
+
+# Makes the branch's unconfirmed move end at the commit :moved_to. Version 6 has no other cause that is not "".
+_EXTEND_MOVE: Final = f"UPDATE branch_suspension SET commit_id = :moved_to WHERE {_OPEN} AND former_id != ''"
 _UNCONFIRMED: Final = f"SELECT branch, former_id, commit_id FROM {MOVES} WHERE {IS_UNCONFIRMED} ORDER BY branch"
 # ?1 is the repository and ?2 the current time.
-_AWAIT_AGAIN: Final = f"UPDATE {MOVES} SET at = ?2 WHERE {IS_UNCONFIRMED}"
+_RESTART_WAIT: Final = f"UPDATE {MOVES} SET at = ?2 WHERE {IS_UNCONFIRMED}"
 _DELETE_MOVE: Final = "DELETE FROM branch_suspension WHERE repository_id = ? AND branch = ? AND former_id = ?"
 # Follows the pushes to the ref ?2 of the repository ?1 backwards from the commit ?3. For example, after the pushes
 # a -> b and b -> c, starting from c selects b and a.
@@ -145,63 +163,6 @@ WITH RECURSIVE earlier (id) AS (
   UNION SELECT former_id FROM earlier JOIN push ON repository_id = ?1 AND ref = ?2 AND commit_id = earlier.id)
 SELECT id FROM earlier
 """
-
-# --- statements for renewals ----------------------------------------------------------------------------------------
-
-# The query of `branches_of`. `NOT MAX(…)` means that none of the branch's open suspensions is for a missing protection.
-_BRANCHES_OF_SECRET: Final = f"""
-SELECT repository_id, branch FROM secret, branch_suspension
-WHERE project = ? AND name = ? AND renewed_at IS NULL AND {NAMES_BRANCH}
-GROUP BY repository_id, branch HAVING NOT MAX({LACKS_PROTECTION})
-"""
-_RENEW_SECRET: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secret = ? AND renewed_at IS NULL"
-
-
-def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_until: int = 0) -> None:
-    """Suspend the branch `ref`, or the whole repository if `ref` is "", because its name may have been reused.
-
-    Commits that arrived up to the time `trusted_until` are known to belong to the original branch; with 0, none are.
-    Each affected secret gets an audit log entry. Tags and pull requests are ignored.
-    """
-    if not ref or ref.startswith(BRANCHES):
-        parameters = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}
-        already_suspended = set(tx.db.execute(_SUSPENDED_SECRETS, parameters))
-        if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
-            deletion = {"before": "", "after": "", "until": trusted_until, "at": tx.at}
-            tx.db.execute(_SUSPEND_BRANCH, parameters | deletion)
-        else:  # earlier command versions suspend each secret instead
-            tx.db.execute(_SUSPEND_SECRETS, parameters)
-        newly_suspended = set(tx.db.execute(_SUSPENDED_SECRETS, parameters)) - already_suspended
-        for project, key in sorted(newly_suspended):
-            secret = name_of_value(key)  # a secret with several values has keys such as NAME#2
-            # `decide` writes an audit log entry for a change that no user has requested.
-            tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
-
-
-def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_protected: bool | None) -> None:
-    """Record whether a branch is protected. Losing the protection suspends the branch, and regaining it ends that.
-
-    `is_protected` is None if the Git provider has not answered.
-    """
-    just_before_now = tx.at - 1  # commits that arrive at this very time are already affected
-    parameters = {"id": repository_id, "branch": branch, "at": tx.at, "after": "", "until": just_before_now}
-    # Remove an open "unanswered" suspension. If a new suspension is opened below, it inherits `trusted_until`.
-    for (until,) in tx.db.execute(_DELETE_UNANSWERED, parameters).fetchall():
-        parameters["until"] = until
-    if is_protected:
-        tx.db.execute(_REMEMBER_PROTECTION, parameters)
-        tx.db.execute(_END_PROTECTION_SUSPENSIONS, parameters)
-        return
-    was_ever_protected = tx.db.execute(f"SELECT 1 FROM protected_branch WHERE {_OF_BRANCH}", parameters).fetchone()
-    if was_ever_protected:
-        if is_protected is None:
-            kind = "unanswered"
-            reason = f"the Git provider has not confirmed that branch {branch} is still protected"
-        else:
-            kind = "unprotected"
-            reason = f"branch {branch} lost its protection at the Git provider"
-        tx.db.execute(_SET_ENDED_ASIDE, parameters | {"before": kind, "index": tx.index})
-        tx.db.execute(_SUSPEND_BRANCH, parameters | {"before": kind, "reason": reason})
 
 
 def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_default: bool) -> None:
@@ -214,28 +175,34 @@ def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_defau
     only if the pushes show that it was created again.
     """
     branch = move.ref.removeprefix(BRANCHES)
-    parameters = {"id": repository_id, "branch": branch, "before": move.before, "after": move.after}
     earlier = _earlier_commits(tx, repository_id, branch, move.after)
     was_created = "" in earlier
     is_explained = move.before in earlier or (stays_default and not was_created)
     if is_explained:
         return
     # If the branch has an open suspension that is not for a deletion, extend that one instead of adding another.
-    was_extended = tx.db.execute(_EXTEND_MOVE, parameters).rowcount > 0
-    if not was_extended:
-        reason = f"the Git provider reports no push that moved branch {branch} from commit {move.before[:7]}"
-        just_before_now = tx.at - 1  # commits that arrive at this very time are already affected
-        tx.db.execute(_SUSPEND_BRANCH, parameters | {"reason": reason, "until": just_before_now, "at": tx.at})
+    extended = tx.db.execute(_EXTEND_MOVE, {"id": repository_id, "branch": branch, "moved_to": move.after})
+    if extended.rowcount > 0:
+        return
+    _open_suspension(
+        tx,
+        repository_id,
+        branch,
+        cause=move.before,
+        moved_to=move.after,
+        reason=f"the Git provider reports no push that moved branch {branch} from commit {move.before[:7]}",
+        trusted_until=_just_before(tx),
+    )
 
 
 def confirm_moves(tx: Transaction, repository_id: str) -> None:
     """End the suspensions for unconfirmed moves that the recorded pushes explain.
 
-    The query also returns the suspensions for a missing protection. They stay, because their `before` is not a commit.
+    The query also returns the suspensions for a missing protection. They stay, because their cause is not a commit.
     """
-    for branch, before, after in tx.db.execute(_UNCONFIRMED, (repository_id,)).fetchall():
-        if before in _earlier_commits(tx, repository_id, branch, after):
-            tx.db.execute(_DELETE_MOVE, (repository_id, branch, before))
+    for branch, moved_from, moved_to in tx.db.execute(_UNCONFIRMED, (repository_id,)).fetchall():
+        if moved_from in _earlier_commits(tx, repository_id, branch, moved_to):
+            tx.db.execute(_DELETE_MOVE, (repository_id, branch, moved_from))
 
 
 def await_moves_again(tx: Transaction, repository_id: str) -> None:
@@ -243,7 +210,28 @@ def await_moves_again(tx: Transaction, repository_id: str) -> None:
 
     A task of such a branch waits for the explanation until a fixed time after the suspension's `at`, which is reset.
     """
-    tx.db.execute(_AWAIT_AGAIN, (repository_id, tx.at))
+    tx.db.execute(_RESTART_WAIT, (repository_id, tx.at))
+
+
+def _earlier_commits(tx: Transaction, repository_id: str, branch: str, commit: str) -> set[str]:
+    """Return the commits from which an unbroken chain of pushes moved a branch to `commit`. "" is its creation."""
+    return {one for (one,) in tx.db.execute(_EARLIER_COMMITS, (repository_id, BRANCHES + branch, commit))}
+
+
+# --- renewal ---------------------------------------------------------------------------------------------------------
+
+# The query of `branches_of`. `NOT MAX(…)` means that none of the branch's open suspensions is for a missing protection.
+_BRANCHES_OF_SECRET: Final = f"""
+SELECT repository_id, branch FROM secret, branch_suspension
+WHERE project = ? AND name = ? AND renewed_at IS NULL AND {NAMES_BRANCH}
+GROUP BY repository_id, branch HAVING NOT MAX({LACKS_PROTECTION})
+"""
+_RENEW_SECRET: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secret = ? AND renewed_at IS NULL"
+# Forgets that the branch was ever protected, if it is currently suspended for having lost its protection.
+_FORGET_PROTECTION: Final = f"""
+DELETE FROM protected_branch WHERE {_OF_BRANCH}
+AND EXISTS (SELECT 1 FROM branch_suspension WHERE {_OPEN} AND former_id = 'unprotected')
+"""
 
 
 def branches_of(tx: Transaction, project: str, secret: str) -> set[tuple[str, str]]:
@@ -274,6 +262,48 @@ def renew(tx: Transaction, project: str, secret: str) -> None:
     tx.db.execute(_RENEW_SECRET, (tx.at, project, secret))
 
 
-def _earlier_commits(tx: Transaction, repository_id: str, branch: str, commit: str) -> set[str]:
-    """Return the commits from which an unbroken chain of pushes moved a branch to `commit`. "" is its creation."""
-    return {one for (one,) in tx.db.execute(_EARLIER_COMMITS, (repository_id, BRANCHES + branch, commit))}
+# --- opening a suspension of any kind --------------------------------------------------------------------------------
+
+# The column `is_named`: whether the branch is the default branch or "", or the rule of a secret or an environment
+# names it exactly. The one-row table in the last line turns :id and :branch into the columns that `NAMES_BRANCH` reads.
+_IS_NAMED: Final = f"""
+SELECT branch IN ('', default_branch) OR EXISTS (
+  SELECT 1 FROM (SELECT project, rule FROM secret UNION ALL SELECT project, rule FROM environment) AS one
+  WHERE one.project = repository.project AND {NAMES_BRANCH})
+FROM repository JOIN (SELECT :id AS repository_id, :branch AS branch) ON id = repository_id
+"""
+# Opens a suspension with the cause :cause.
+#
+# - `MIN(:until, …)` is `trusted_until`. No commit that arrived after the branch's recorded head is trusted, so it is
+#   the time of that head if that is earlier than :until.
+# - `ON CONFLICT` reopens an existing row with the same cause. That can only make the row stricter: `trusted_until`
+#   keeps the earlier time, and `is_named` stays true.
+_SUSPEND_BRANCH: Final = f"""
+INSERT INTO branch_suspension (repository_id, branch, former_id, commit_id, reason, trusted_until, is_named, at)
+VALUES (:id, :branch, :cause, :moved_to, :reason,
+  MIN(:until, COALESCE((SELECT at FROM head WHERE repository_id = :id AND ref = 'refs/heads/' || :branch), :until)),
+  ({_IS_NAMED}), :at)
+ON CONFLICT (repository_id, branch, former_id) DO UPDATE SET commit_id = :moved_to, reason = :reason,
+  trusted_until = MIN(trusted_until, excluded.trusted_until), is_named = MAX(is_named, excluded.is_named),
+  at = :at, renewed_at = NULL
+"""
+
+
+def _open_suspension(
+    tx: Transaction, repository_id: str, branch: str, *, cause: str, reason: str, trusted_until: int, moved_to: str = ""
+) -> None:
+    parameters = {
+        "id": repository_id,
+        "branch": branch,
+        "cause": cause,
+        "moved_to": moved_to,
+        "reason": reason,
+        "until": trusted_until,
+        "at": tx.at,
+    }
+    tx.db.execute(_SUSPEND_BRANCH, parameters)
+
+
+def _just_before(tx: Transaction) -> int:
+    """Return the `trusted_until` of a suspension that starts now. It also affects commits that arrive right now."""
+    return tx.at - 1

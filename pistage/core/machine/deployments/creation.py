@@ -1,28 +1,17 @@
 """Creates the deployment records of new runs, retries and rollbacks.
 
+Each task that deploys to an environment gets a row of `deployment`. A new run creates its rows from its plan. A retry
+copies those of the original run, and a rollback is a retry that repeats an old deployment as the newest one. A row has
+the state `kept` if its run relies on an earlier deployment instead of repeating it.
+
 A deployment's "tests" are the tasks that depend on it, up to the next deployment. In the chain staging -> smoke ->
 production, `smoke` tests `staging`. A test must not run once a later deployment to that environment has begun, which
 "replaces" the one that it tests. A "retirement" is a deployment that removes a preview environment.
-
-These columns of `deployment` matter here:
-
-- `age` orders the deployments of an environment. A greater value is newer.
-- `contents` is a digest of what the task receives, or "" if that is unknown. `watched_contents` covers only the files
-  in the task's `paths`.
-- `release` identifies what is deployed. It starts as the deployment's own id. Another module later changes it to the
-  release of an earlier deployment with the same contents, if there is one.
-- `scope` says whose environment it is, because several repositories can each have one of the same name.
-- `is_protected` means that it started from the default branch, or that the environment's rule allowed it.
-- `is_stale` means that the leader must decide whether it may run, and `problem` says why the leader could not.
-- `tests` lists the positions of its tests. It is NULL if there are none, or if the deployment has been replaced.
-
-The state `kept` means that a run relies on an earlier deployment instead of repeating it. The column `is_kept` is
-unrelated: it protects a run from deletion.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from pistage.core import commands as c
 from pistage.core.machine import deployment_tests, environment_scopes
@@ -35,12 +24,15 @@ from pistage.core.plans.plan import Plan
 from pistage.core.repositories.environments import DeploymentState
 from pistage.errors import Code, PistageError
 
+#: Columns of `deployment`, by name.
+_Row = dict[str, Any]
+
 #: Inserts a deployment with the next free id.
 #: - If `:age` or `:release` is NULL, that column gets the new id.
 #: - `started_by` is normally the run's owner. If the closing of a pull request has started the run, it is text such as
 #:   "pull request 7". That does not apply to a retry, or to a run that was started through the API. The `started_by`
 #:   inside `IIF` is a different column, that of `run`, which describes the run's trigger as JSON.
-#: - The literals `0, 0, ''` are `is_stale`, `is_kept` and `problem`, and the last `''` is `reason`.
+#: - `is_stale`, `is_kept`, `problem` and `reason` start as 0 or ''. Other modules maintain them.
 _ADD: Final = """
 INSERT INTO deployment (id, run_id, position, project, environment, state, age, release, is_rollback, is_protected,
                         is_stale, is_kept, problem, pipeline, number, task, repository_id, repository, ref, commit_id,
@@ -57,14 +49,15 @@ _PUSHED_BY: Final = """
 UPDATE deployment SET started_by = '@' || ?2
 WHERE run_id = (SELECT id FROM run WHERE id = ?1 AND retry_of IS NULL AND git_event NOT IN ('manual', 'schedule'))
 """
+#: `contents` is a digest of what the task receives, and `watched_contents` one of only the files in its `paths`.
 _UNKNOWN_CONTENTS: Final = {"contents": "", "watched_contents": ""}
 #: The parameters of `_ADD` for a deployment that is not a copy of an earlier one.
 _NOT_A_COPY: Final = {
-    "age": None,
-    "release": None,
+    "age": None,  # orders the deployments of an environment; a greater value is newer
+    "release": None,  # identifies what is deployed; later shared with an earlier deployment of the same contents
     "is_rollback": 0,
-    "is_protected": 0,
-    "scope": "",
+    "is_protected": 0,  # it started from the default branch, or the environment's rule allowed it
+    "scope": "",  # whose environment it is, because several repositories can each have one of the same name
     **_UNKNOWN_CONTENTS,
 }
 #: The columns that a retry reads from the original run's deployments.
@@ -101,27 +94,27 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
     """
     if plan.remote is not None:  # the run of an uploaded working tree skips every deployment
         return
-    # If `paths` skips a task, `relies_on` is the id of the earlier run in which the task passed.
-    kept = {one.task for one in plan.fingerprints if one.relies_on}
-    if kept and not environment_scopes.is_scoped(tx.db):  # older masters create no record for any skipped task
-        kept = set()
+    already_deployed = _tasks_already_deployed(tx, plan)
     for position, task in enumerate(plan.tasks):
         if task.deploys is None:
             continue
-        if task.skip_reason is not None and task.name not in kept:
+        if task.name in already_deployed:
+            state = DeploymentState.KEPT
+        elif task.skip_reason is None:
+            state = DeploymentState.PLANNED
+        else:
             continue
-        about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
-        state = DeploymentState.KEPT if task.name in kept else DeploymentState.PLANNED
-        tx.db.execute(_ADD, _NOT_A_COPY | about | {"state": state, "is_retirement": task.is_retirement})
+        columns = {
+            "run_id": run_id,
+            "position": position,
+            "task": task.name,
+            "environment": task.deploys,
+            "state": state,
+            "is_retirement": task.is_retirement,
+        }
+        tx.db.execute(_ADD, _NOT_A_COPY | columns)
         _attach_to_environment(tx, (run_id, position))
         note_pusher(tx, run_id, plan.git.sender if plan.git else "")
-
-
-def _attach_to_environment(tx: Transaction, task_id: tuple[str, int]) -> None:
-    """Set a new deployment's `scope` to that of the environment which its repository uses for the name in `deploys`."""
-    environment_scopes.assign(tx, task_id)
-    # A rollback pauses its environment. This lets a retirement, or a deployment that a person started, pass the pause.
-    note_created(tx, task_id)
 
 
 def note_pusher(tx: Transaction, run_id: str, login: str) -> None:
@@ -136,62 +129,88 @@ def note_pusher(tx: Transaction, run_id: str, login: str) -> None:
 def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, list[TaskKey]]:
     """Create the deployment records of a retry, by copying those of the original run.
 
-    Each environment orders its deployments by age. A copy is as old as its original, except that a rollback counts as
-    the newest deployment.
-
     Return two values. The first is the task that performs a rollback, or None. The second lists the other deploying
     tasks whose results the retry does not carry over.
     """
-    rows = [dict(zip(_COPIED, row, strict=True)) for row in tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()]
-    # There are three cases: a new rollback (`command.rolls_back`), the retry of an earlier rollback, and an ordinary
-    # retry. `target` is the environment that is rolled back in the first two cases, and "" in the third.
-    target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
-    if command.rolls_back:
-        target_row = next((row for row in rows if row["environment"] == target), {})
-        _refuse_unless_rollback(tx, command, target_row)
-    rollback = None
-    others = []
-    for row in rows:
-        key = TaskKey(command.run_id, row["position"], row["task"])
-        is_target = row["environment"] == target
-        # `command.kept` names the tasks whose results the retry takes over from the original run.
-        is_carried_over = key.name in command.kept or tx.db.execute(_IS_SKIPPED, key.id).fetchone() is not None
+    rows = tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()
+    originals = [dict(zip(_COPIED, row, strict=True)) for row in rows]
+    rollback_environment = _environment_to_roll_back(tx, command, originals)
+    rollback_task = None
+    other_tasks = []
+    for original in originals:
+        key = TaskKey(command.run_id, original["position"], original["task"])
+        is_rollback = original["environment"] == rollback_environment
+        is_carried_over = _is_carried_over(tx, command, key)
         state = DeploymentState.KEPT if is_carried_over else DeploymentState.PLANNED
-        age = None if command.rolls_back and is_target else row["age"]  # None makes it the newest
-        new = {"run_id": key.run_id, "state": state, "age": age, "is_rollback": is_target}
-        parameters = row | new
-        if not command.rolls_back:
-            parameters.update(_UNKNOWN_CONTENTS)  # a retry may rebuild what it deploys
-        tx.db.execute(_ADD, parameters)
+        tx.db.execute(_ADD, _copy_of(original, command, state, is_target=is_rollback))
         if not is_carried_over:
             _attach_to_environment(tx, key.id)
         tx.db.execute(_MAY_FAIL_AGAIN, key.id)
-        if is_target:
-            rollback = key
+        if is_rollback:
+            rollback_task = key
         elif not is_carried_over:
-            others.append(key)
-    return rollback, others
+            other_tasks.append(key)
+    return rollback_task, other_tasks
 
 
 def tie_tests_to_kept(tx: Transaction, run_id: str, plan: Plan) -> list[TaskKey]:
-    """Fill in the column `tests` for a new run's deployments in the state `kept`.
+    """Record in the column `tests` which tasks test a new run's deployments in the state `kept`.
 
     Return the unfinished tests whose deployment has already been replaced. The caller must keep them from running.
     """
-    origins = {one.task: one.relies_on for one in plan.fingerprints}
-    stale = set[TaskKey]()
+    origins = {fingerprint.task: fingerprint.relies_on for fingerprint in plan.fingerprints}
+    outdated_tests = set[TaskKey]()
     # `record_for_kept` writes the column, and returns the deployments that have an unfinished test.
     for key in deployment_tests.record_for_kept(tx, run_id):
         # The run that has the deployment: an earlier one if `paths` skips the task, and otherwise this retry.
         origin = origins.get(key.name) or run_id
         details.unpack(tx.db, origin)  # its tasks may have been compacted
         if tx.db.execute(_IS_TASK_REPLACED, (origin, key.name)).fetchone():
-            stale.update(deployment_tests.unfinished(tx, key))
+            outdated_tests.update(deployment_tests.unfinished(tx, key))
             tx.db.execute("UPDATE deployment SET tests = NULL WHERE run_id = ? AND position = ?", key.id)
-    return sorted(stale, key=lambda one: one.position)
+    return sorted(outdated_tests, key=lambda test: test.position)
 
 
-def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, target: dict[str, object]) -> None:
+def _tasks_already_deployed(tx: Transaction, plan: Plan) -> set[str]:
+    """Return the names of the tasks that `paths` skips, because they passed in an earlier run with the same files."""
+    names = {fingerprint.task for fingerprint in plan.fingerprints if fingerprint.relies_on}  # the earlier run's id
+    if names and not environment_scopes.is_scoped(tx.db):  # older masters create no record for any skipped task
+        return set()
+    return names
+
+
+def _attach_to_environment(tx: Transaction, task_id: tuple[str, int]) -> None:
+    """Set a new deployment's `scope` to that of the environment which its repository uses for the name in `deploys`."""
+    environment_scopes.assign(tx, task_id)
+    # A rollback pauses its environment. This lets a retirement, or a deployment that a person started, pass the pause.
+    note_created(tx, task_id)
+
+
+def _is_carried_over(tx: Transaction, command: c.RetryRun, key: TaskKey) -> bool:
+    """Return whether a retry does not repeat a task: it takes over the original result, or its plan skips the task."""
+    return key.name in command.kept or tx.db.execute(_IS_SKIPPED, key.id).fetchone() is not None
+
+
+def _copy_of(row: _Row, command: c.RetryRun, state: DeploymentState, *, is_target: bool) -> _Row:
+    """Return the parameters of `_ADD` for a retry's copy of a deployment. `is_target` marks the one to roll back to."""
+    # A copy is as old as its original, except that a new rollback becomes the newest deployment.
+    age = None if command.rolls_back and is_target else row["age"]
+    copy = row | {"run_id": command.run_id, "state": state, "age": age, "is_rollback": is_target}
+    if command.rolls_back:
+        return copy
+    return copy | _UNKNOWN_CONTENTS  # a retry may rebuild what it deploys
+
+
+def _environment_to_roll_back(tx: Transaction, command: c.RetryRun, originals: list[_Row]) -> str:
+    """Return the environment of a new rollback, or of an earlier rollback that is retried. Otherwise return ""."""
+    if command.rolls_back:
+        target = next((row for row in originals if row["environment"] == command.rolls_back), {})
+        _refuse_impossible_rollback(tx, command, target)
+        return command.rolls_back
+    return next((row["environment"] for row in originals if row["is_rollback"]), "")
+
+
+def _refuse_impossible_rollback(tx: Transaction, command: c.RetryRun, target: _Row) -> None:
     """Raise PistageError `conflict` unless a rollback can repeat `target`, which is `{}` if the run has no such row."""
     if target.get("state") != State.SUCCEEDED or target["is_retirement"]:
         raise PistageError(Code.CONFLICT, f"that run has not deployed to {command.rolls_back!r}")

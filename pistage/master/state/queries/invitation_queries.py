@@ -13,7 +13,6 @@ The main tables are:
   `granted_name` and `labels` were copied.
 - `agent`: the registered agents. An agent that has joined but never connected has no row.
 - `token`: API tokens. This table is unrelated to the column `token` above.
-- `login` and `login_link`: browser sessions, and links that start one.
 """
 
 from __future__ import annotations
@@ -30,6 +29,18 @@ from pistage.master.web.csrf import Login
 ID_CHARS: Final = 12  # length of the digest prefix that serves as a join token's id
 
 
+# --- join tokens -----------------------------------------------------------------------------------------------------
+
+#: ?1 is the current time, which `IS_OPEN` reads, and ?2 the cluster token's digest. `maker` is the digest of the
+#: credential that created the join token. If that was an API token, `maker_token` is its id.
+_INVITATIONS: Final = f"""
+SELECT digest, owner, ends_at, maker, (SELECT id FROM token WHERE token.digest = maker) AS maker_token,
+  agents_max, {AGENTS_LEFT} AS agents_left, name, labels, projects, once,
+  {IS_OPEN} AND COALESCE(token, ?2) = ?2 AS is_open
+FROM agent_invitation ORDER BY ends_at, digest
+"""
+
+
 async def invitations(snapshot: Snapshot, now: int, token_digest: str) -> list[Row]:
     """Return all join tokens, with which agents join the cluster.
 
@@ -39,9 +50,22 @@ async def invitations(snapshot: Snapshot, now: int, token_digest: str) -> list[R
     return await snapshot.rows(_INVITATIONS, (now, token_digest))
 
 
+#: `ORDER BY 3` sorts by the third result column, the name.
+_JOINED: Final = """
+SELECT invitation, agent_id, COALESCE(credential.name, agent.name, agent_id) AS name
+FROM agent_credential AS credential LEFT JOIN agent ON agent.id = agent_id WHERE revoked_at IS NULL ORDER BY 3, agent_id
+"""
+
+
 async def joined_agents(snapshot: Snapshot) -> list[Row]:
     """Return the join token digest, id and name of each unrevoked agent that joined with a join token."""
     return await snapshot.rows(_JOINED)
+
+
+_WITH_ID: Final = f"""
+SELECT digest FROM (SELECT digest FROM agent_invitation UNION SELECT invitation FROM agent_credential)
+WHERE substr(digest, 1, {ID_CHARS}) = ?
+"""
 
 
 async def invitation_with_id(snapshot: Snapshot, invitation_id: str) -> str | None:
@@ -53,36 +77,7 @@ async def invitation_with_id(snapshot: Snapshot, invitation_id: str) -> str | No
     return digest
 
 
-async def is_known(snapshot: Snapshot, invitation: str, credential: str, token_digest: str) -> bool:
-    """Return whether a joining agent has presented a known join token or a known agent credential.
-
-    All three arguments are digests: `invitation` of the join token, `credential` of the agent's own secret, and
-    `token_digest` of the current cluster token.
-    """
-    return await snapshot.row(_IS_KNOWN, (invitation, credential, token_digest)) is not None
-
-
-async def has_credential(snapshot: Snapshot, agent_id: str) -> bool:
-    """Return whether an agent has ever joined with a join token."""
-    return await snapshot.row("SELECT 1 FROM agent_credential WHERE agent_id = ?", (agent_id,)) is not None
-
-
-async def is_revoked_with_work(snapshot: Snapshot, agent_id: str) -> bool:
-    """Return whether an agent still has unfinished attempts although all its credentials are revoked."""
-    return await snapshot.row(_HAS_WORK_LEFT, (agent_id,)) is not None
-
-
-async def login_link_owner(snapshot: Snapshot, digest: str, now: int) -> str | None:
-    """Return the user that a login link belongs to, or None if the link does not exist or has expired."""
-    row = await snapshot.row("SELECT owner FROM login_link WHERE digest = ? AND ends_at > ?", (digest, now))
-    return None if row is None else str(row["owner"])
-
-
-async def password_of(snapshot: Snapshot, user: str) -> str | None:
-    """Return a local user's password hash, or None if there is none."""
-    row = await snapshot.row("SELECT password FROM user WHERE name = ? AND kind = 'local'", (user,))
-    return None if row is None else row["password"]
-
+# --- admitting an agent ----------------------------------------------------------------------------------------------
 
 #: The parameters are digests: ?1 of the join token, ?2 of the agent's credential, and ?3 of the cluster token.
 #: A known credential is enough, because an agent that has joined repeats its request if the response was lost, and its
@@ -91,29 +86,15 @@ _IS_KNOWN: Final = """
 SELECT 1 FROM agent_invitation WHERE digest = ?1 AND COALESCE(token, ?3) = ?3
 UNION ALL SELECT 1 FROM agent_credential WHERE digest = ?2
 """
-#: ?1 is the current time, which `IS_OPEN` reads, and ?2 the cluster token's digest. `maker` is the digest of the
-#: credential that created the join token. If that was an API token, `maker_token` is its id.
-_INVITATIONS: Final = f"""
-SELECT digest, owner, ends_at, maker, (SELECT id FROM token WHERE token.digest = maker) AS maker_token,
-  agents_max, {AGENTS_LEFT} AS agents_left, name, labels, projects, once,
-  {IS_OPEN} AND COALESCE(token, ?2) = ?2 AS is_open
-FROM agent_invitation ORDER BY ends_at, digest
-"""
-#: `ORDER BY 3` sorts by the third result column, the name.
-_JOINED: Final = """
-SELECT invitation, agent_id, COALESCE(credential.name, agent.name, agent_id) AS name
-FROM agent_credential AS credential LEFT JOIN agent ON agent.id = agent_id WHERE revoked_at IS NULL ORDER BY 3, agent_id
-"""
-_WITH_ID: Final = f"""
-SELECT digest FROM (SELECT digest FROM agent_invitation UNION SELECT invitation FROM agent_credential)
-WHERE substr(digest, 1, {ID_CHARS}) = ?
-"""
-#: ?1 is the agent's id. `revoked_at IS NOT NULL` is 1 for a revoked credential and 0 for a valid one. The MIN is
-#: therefore 1 only if the agent has credentials and all of them are revoked.
-_HAS_WORK_LEFT: Final = """
-SELECT 1 FROM attempt WHERE agent_id = ?1 AND state IN ('queued', 'running')
-AND (SELECT MIN(revoked_at IS NOT NULL) FROM agent_credential WHERE agent_id = ?1)
-"""
+
+
+async def is_known(snapshot: Snapshot, invitation: str, credential: str, token_digest: str) -> bool:
+    """Return whether a joining agent has presented a known join token or a known agent credential.
+
+    All three arguments are digests: `invitation` of the join token, `credential` of the agent's own secret, and
+    `token_digest` of the current cluster token.
+    """
+    return await snapshot.row(_IS_KNOWN, (invitation, credential, token_digest)) is not None
 
 
 async def is_enrollment_closed(snapshot: Snapshot, agent_id: str, token_digest: str) -> bool:
@@ -127,9 +108,17 @@ async def is_enrollment_closed(snapshot: Snapshot, agent_id: str, token_digest: 
     return await snapshot.row(sql, (CLOSED_TOKEN, token_digest, agent_id)) is not None
 
 
-async def is_name_of_other_agent(snapshot: Snapshot, word: str, agent_id: str) -> bool:
-    """Return whether `word` is the name or id of any agent other than `agent_id`, connected or not."""
-    return bool(await snapshot.value(_IS_NAME_OF_OTHER, (word, agent_id)))
+#: ?1 is the agent's id. `revoked_at IS NOT NULL` is 1 for a revoked credential and 0 for a valid one. The MIN is
+#: therefore 1 only if the agent has credentials and all of them are revoked.
+_HAS_WORK_LEFT: Final = """
+SELECT 1 FROM attempt WHERE agent_id = ?1 AND state IN ('queued', 'running')
+AND (SELECT MIN(revoked_at IS NOT NULL) FROM agent_credential WHERE agent_id = ?1)
+"""
+
+
+async def is_revoked_with_work(snapshot: Snapshot, agent_id: str) -> bool:
+    """Return whether an agent still has unfinished attempts although all its credentials are revoked."""
+    return await snapshot.row(_HAS_WORK_LEFT, (agent_id,)) is not None
 
 
 #: ?1 is the name or id to look for, and ?2 the id of the agent to ignore. The second part finds agents that have
@@ -138,6 +127,32 @@ _IS_NAME_OF_OTHER: Final = """
 SELECT EXISTS (SELECT 1 FROM agent WHERE ?1 IN (id, name) AND id != ?2)
 OR EXISTS (SELECT 1 FROM agent_credential WHERE (agent_id = ?1 OR name = ?1) AND agent_id != ?2 AND revoked_at IS NULL)
 """
+
+
+async def is_name_of_other_agent(snapshot: Snapshot, word: str, agent_id: str) -> bool:
+    """Return whether `word` is the name or id of any agent other than `agent_id`, connected or not."""
+    return bool(await snapshot.value(_IS_NAME_OF_OTHER, (word, agent_id)))
+
+
+#: A granted name (?2) is reserved for its agent even before that agent has joined or connected. ?1 is the current time,
+#: which `IS_OPEN` reads.
+_IS_NAME_RESERVED: Final = f"""
+SELECT EXISTS (SELECT 1 FROM agent_invitation WHERE name = ?2 AND {IS_OPEN})
+OR EXISTS (SELECT 1 FROM agent_credential WHERE granted_name = ?2 AND revoked_at IS NULL)
+"""
+
+
+async def is_name_reserved(snapshot: Snapshot, name: str, now: int) -> bool:
+    """Return whether a valid join token or agent credential was issued for this agent name."""
+    return bool(await snapshot.value(_IS_NAME_RESERVED, (now, name)))
+
+
+# --- agent credentials -----------------------------------------------------------------------------------------------
+
+
+async def has_credential(snapshot: Snapshot, agent_id: str) -> bool:
+    """Return whether an agent has ever joined with a join token."""
+    return await snapshot.row("SELECT 1 FROM agent_credential WHERE agent_id = ?", (agent_id,)) is not None
 
 
 async def credential(snapshot: Snapshot, digest: str) -> Row | None:
@@ -158,6 +173,44 @@ async def credentials_of(snapshot: Snapshot, agent_id: str) -> dict[str, bool]:
     return {digest: bool(is_valid) for digest, is_valid in await snapshot.rows(sql, (agent_id,))}
 
 
+#: Each COALESCE prefers the credential's own column. A credential that older masters created
+#: (`granted_from IS NULL`) has no name or labels until `AdoptAdmissions` upgrades it. The fallbacks are then the name
+#: and labels that the agent last registered with: `agent.name`, and the labels in the JSON column `agent.info`.
+_GRANT: Final = """
+SELECT granted_name, once,
+  COALESCE(credential.name, CASE WHEN granted_from IS NULL THEN agent.name END) AS name,
+  COALESCE(labels, CASE WHEN json_valid(info) THEN json_extract(info, '$.labels') END, '{}') AS labels
+FROM agent_credential AS credential LEFT JOIN agent ON agent.id = credential.agent_id
+WHERE digest = ? AND revoked_at IS NULL
+"""
+
+
+async def grant(snapshot: Snapshot, credential: str) -> Row | None:
+    """Return the name and labels that an agent was granted when it joined.
+
+    `credential` is the digest of the agent's secret. Return None if it is unknown or revoked.
+
+    In the row, `granted_name` is the name that the join token specifies, if any. `name` is the name that the agent
+    actually got, and is NULL until its first connection.
+    """
+    return await snapshot.row(_GRANT, (credential,))
+
+
+#: The next three are conditions on a row of `agent_credential`. Its `at` is when it was last marked as in use.
+_IS_REGISTERED: Final = "agent_id IN (SELECT id FROM agent)"
+#: It is valid, and was last marked by the time `seen_before`, which is the parameter.
+_NEEDS_NEW_MARK: Final = "revoked_at IS NULL AND at <= ?"
+#: It was last marked by `obsolete_before`, and its join token is gone or has expired by `now`. Both are parameters.
+_IS_OBSOLETE: Final = "at <= ? AND invitation NOT IN (SELECT digest FROM agent_invitation WHERE ends_at > ?)"
+#: The last parameter is the size of the batch.
+_TO_REFRESH = f"""
+SELECT digest, {_IS_REGISTERED} AS is_known FROM agent_credential
+WHERE CASE WHEN {_IS_REGISTERED} THEN {_NEEDS_NEW_MARK}
+  ELSE {_IS_OBSOLETE} END
+ORDER BY at, digest LIMIT ?
+"""
+
+
 async def credentials_to_refresh(snapshot: Snapshot, now: int, *, seen_before: int) -> list[Row]:
     """Return a batch of agent credentials that must be either marked as still in use or deleted.
 
@@ -166,6 +219,12 @@ async def credentials_to_refresh(snapshot: Snapshot, now: int, *, seen_before: i
     """
     obsolete_before = now - limits.CREDENTIAL_KEPT_MS
     return await snapshot.rows(_TO_REFRESH, (seen_before, obsolete_before, now, limits.CREDENTIALS_REFRESHED_AT_ONCE))
+
+
+_IS_ADOPTION_DUE: Final = """
+SELECT EXISTS (SELECT 1 FROM agent_invitation WHERE token IS NOT ?)
+OR EXISTS (SELECT 1 FROM agent_credential WHERE granted_from IS NULL)
+"""
 
 
 async def is_adoption_due(snapshot: Snapshot, token_digest: str) -> bool:
@@ -180,55 +239,13 @@ async def is_adoption_due(snapshot: Snapshot, token_digest: str) -> bool:
     return bool(await snapshot.value(_IS_ADOPTION_DUE, (token_digest,)))
 
 
-async def grant(snapshot: Snapshot, credential: str) -> Row | None:
-    """Return the name and labels that an agent was granted when it joined.
-
-    `credential` is the digest of the agent's secret. Return None if it is unknown or revoked.
-
-    In the row, `granted_name` is the name that the join token specifies, if any. `name` is the name that the agent
-    actually got, and is NULL until its first connection.
-    """
-    return await snapshot.row(_GRANT, (credential,))
+# --- users' passwords, browser sessions and login links --------------------------------------------------------------
 
 
-async def is_name_reserved(snapshot: Snapshot, name: str, now: int) -> bool:
-    """Return whether a valid join token or agent credential was issued for this agent name."""
-    return bool(await snapshot.value(_IS_NAME_RESERVED, (now, name)))
-
-
-#: The next three are conditions on a row of `agent_credential`. Its `at` is when it was last marked as in use.
-_IS_REGISTERED: Final = "agent_id IN (SELECT id FROM agent)"
-#: It is valid, and was last marked by the time `seen_before`, which is the parameter.
-_NEEDS_NEW_MARK: Final = "revoked_at IS NULL AND at <= ?"
-#: It was last marked by `obsolete_before`, and its join token is gone or has expired by `now`. Both are parameters.
-_IS_OBSOLETE: Final = "at <= ? AND invitation NOT IN (SELECT digest FROM agent_invitation WHERE ends_at > ?)"
-#: The query of `credentials_to_refresh`. The last parameter is the size of the batch.
-_TO_REFRESH = f"""
-SELECT digest, {_IS_REGISTERED} AS is_known FROM agent_credential
-WHERE CASE WHEN {_IS_REGISTERED} THEN {_NEEDS_NEW_MARK}
-  ELSE {_IS_OBSOLETE} END
-ORDER BY at, digest LIMIT ?
-"""
-_IS_ADOPTION_DUE: Final = """
-SELECT EXISTS (SELECT 1 FROM agent_invitation WHERE token IS NOT ?)
-OR EXISTS (SELECT 1 FROM agent_credential WHERE granted_from IS NULL)
-"""
-#: The query of `grant`. Each COALESCE prefers the credential's own column. A credential that older masters created
-#: (`granted_from IS NULL`) has no name or labels until `AdoptAdmissions` upgrades it. The fallbacks are then the name
-#: and labels that the agent last registered with: `agent.name`, and the labels in the JSON column `agent.info`.
-_GRANT: Final = """
-SELECT granted_name, once,
-  COALESCE(credential.name, CASE WHEN granted_from IS NULL THEN agent.name END) AS name,
-  COALESCE(labels, CASE WHEN json_valid(info) THEN json_extract(info, '$.labels') END, '{}') AS labels
-FROM agent_credential AS credential LEFT JOIN agent ON agent.id = credential.agent_id
-WHERE digest = ? AND revoked_at IS NULL
-"""
-#: A granted name (?2) is reserved for its agent even before that agent has joined or connected. ?1 is the current time,
-#: which `IS_OPEN` reads.
-_IS_NAME_RESERVED: Final = f"""
-SELECT EXISTS (SELECT 1 FROM agent_invitation WHERE name = ?2 AND {IS_OPEN})
-OR EXISTS (SELECT 1 FROM agent_credential WHERE granted_name = ?2 AND revoked_at IS NULL)
-"""
+async def password_of(snapshot: Snapshot, user: str) -> str | None:
+    """Return a local user's password hash, or None if there is none."""
+    row = await snapshot.row("SELECT password FROM user WHERE name = ? AND kind = 'local'", (user,))
+    return None if row is None else row["password"]
 
 
 async def login(snapshot: Snapshot, digest: str) -> Login | None:
@@ -237,11 +254,17 @@ async def login(snapshot: Snapshot, digest: str) -> Login | None:
     return None if row is None else Login(**row)
 
 
-async def has_ended_logins(snapshot: Snapshot, now: int) -> bool:
-    """Return whether any browser session or login link has expired."""
-    return bool(await snapshot.value(_HAS_ENDED, (now, now)))
+async def login_link_owner(snapshot: Snapshot, digest: str, now: int) -> str | None:
+    """Return the user that a login link belongs to, or None if the link does not exist or has expired."""
+    row = await snapshot.row("SELECT owner FROM login_link WHERE digest = ? AND ends_at > ?", (digest, now))
+    return None if row is None else str(row["owner"])
 
 
 _HAS_ENDED: Final = """
 SELECT EXISTS (SELECT 1 FROM login WHERE ends_at <= ?) OR EXISTS (SELECT 1 FROM login_link WHERE ends_at <= ?)
 """
+
+
+async def has_ended_logins(snapshot: Snapshot, now: int) -> bool:
+    """Return whether any browser session or login link has expired."""
+    return bool(await snapshot.value(_HAS_ENDED, (now, now)))

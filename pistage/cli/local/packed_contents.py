@@ -37,7 +37,7 @@ from pistage.git.objects import Listing, id_in, object_id, parse_listing, row_of
 from pistage.git.working_files import LINK, SUBMODULE, TreeListing, WorkingFile, is_link_target
 from pistage.value import Frozen
 
-_SPECIAL: Final = (LINK, SUBMODULE)
+_NOT_REGULAR: Final = (LINK, SUBMODULE)
 _LFS: Final = "lfs"
 
 
@@ -62,7 +62,7 @@ async def find_files(
     `entries` has the paths to send, as they are on disk. `listed` has their modes and flags in the user's index.
     `has_lfs` means that a task wants the real contents of LFS files.
     """
-    regular = [path for path, one in entries.items() if one.mode not in _SPECIAL]
+    regular = [path for path, entry in entries.items() if entry.mode not in _NOT_REGULAR]
     filters = await repository.filters_of(regular)
     wanted = [path for path in regular if has_lfs or filters.get(path) != _LFS]
     flagged = (listed.assumed | listed.sparse).intersection(regular)
@@ -71,7 +71,7 @@ async def find_files(
         sizes=await run_in_thread(_sizes, repository.top, wanted),
         filters=filters,
         # A path that is a regular file on disk may still be a link or a submodule in the index.
-        overlooked=frozenset(path for path in flagged if listed.modes[path] not in _SPECIAL),
+        overlooked=frozenset(path for path in flagged if listed.modes[path] not in _NOT_REGULAR),
     )
 
 
@@ -94,20 +94,15 @@ class StagedFiles:
 
     async def scan(self, listed: TreeListing, head: Listing, scratch: Path) -> None:
         """Stage and read the files. `head` is the listing of HEAD, and `scratch` is a temporary directory."""
-        found = self._found
-        top = self._repository.top
-        # Git does not read the files in `unread` from disk, so they keep the blobs that the user's index has for them.
-        await self._repository.stage(scratch, listed, found.entries.keys(), unread=found.overlooked, writes_blobs=False)
-        await self._list()
-        await self._refuse_invalid_names()
+        await self._stage_object_ids(listed, scratch)
         self._with_crlf = set(await self._repository.paths_with("eol=crlf"))
-        self.files = await run_in_thread(self._scan, top, found.sizes)
+        self.files = await run_in_thread(self._compare_with_blobs, self._repository.top, self._found.sizes)
         # Storing a blob makes Git read the file again, so store only those that are not available otherwise.
-        lacking_blob = [path for path in {*self.files, *found.filters} if not self._has_blob(path, head)]
-        if lacking_blob:
+        candidates = {*self.files, *self._found.filters}
+        if lacking_blob := [path for path in candidates if not self._is_blob_available(path, head)]:
             await self._store_blobs(lacking_blob)
-        self.lfs = {path: one for path, one in self.files.items() if self._is_lfs_content(path, one)}
-        await self._use_staged_versions(copies=scratch / "files")
+        self.lfs = {path: file for path, file in self.files.items() if self._is_lfs_content(path, file)}
+        await self._check_out_staged_versions(into=scratch / "files")
 
     def checked_links(self) -> dict[str, bytes]:
         """Return the target of each symbolic link, by path.
@@ -118,10 +113,10 @@ class StagedFiles:
         for path, mode, target_on_disk in self._found.entries.values():
             row = self._row(path)
             listed_mode = row[: len(mode)].decode()  # a row starts with the mode
-            if listed_mode != mode and (mode in _SPECIAL or listed_mode in _SPECIAL):
-                raise self._changed(path)
+            if listed_mode != mode and (mode in _NOT_REGULAR or listed_mode in _NOT_REGULAR):
+                raise self._changed_error(path)
             if mode == LINK:
-                links[path] = self._checked_target(path, target_on_disk)
+                links[path] = self._link_target(path, target_on_disk)
         return links
 
     def pointers(self) -> list[str]:
@@ -139,7 +134,7 @@ class StagedFiles:
     def rebuilt(self, head: Listing) -> set[bytes]:
         """Return the ids of the blobs and trees that the agent computes from the files and listings."""
         blobs = {id_in(row) for row in self.listing.values() if row.startswith(LINK.encode())}
-        blobs |= {id_in(self._row(path)) for path, one in self.files.items() if one.match is BlobMatch.EQUAL}
+        blobs |= {id_in(self._row(path)) for path, file in self.files.items() if file.match is BlobMatch.EQUAL}
         trees = set(tree_objects(self.listing, self.algorithm))
         if head != self.listing:
             trees |= tree_objects(head, self.algorithm).keys()
@@ -147,9 +142,17 @@ class StagedFiles:
 
     def converted(self) -> list[bytes]:
         """Return the ids of the staged blobs that the agent cannot rebuild: those that are `CONVERTED` or `UNKNOWN`."""
-        return sorted(id_in(self._row(path)) for path, one in self.files.items() if one.match is not BlobMatch.EQUAL)
+        return sorted(id_in(self._row(path)) for path, file in self.files.items() if file.match is not BlobMatch.EQUAL)
 
-    async def _list(self) -> None:
+    async def _stage_object_ids(self, listed: TreeListing, scratch: Path) -> None:
+        """Stage the files without storing their blobs, and set `listing`."""
+        paths = self._found.entries.keys()
+        # Git does not read the files in `unread` from disk, so they keep the blobs that the user's index has for them.
+        await self._repository.stage(scratch, listed, paths, unread=self._found.overlooked, writes_blobs=False)
+        await self._read_listing()
+        await self._refuse_invalid_names()
+
+    async def _read_listing(self) -> None:
         """Set `listing` from the temporary index."""
         rows = parse_listing(await self._repository.git("ls-files", "-z", "--stage"))
         listing: Listing = {}
@@ -160,20 +163,20 @@ class StagedFiles:
 
     async def _refuse_invalid_names(self) -> None:
         """Raise an error for a file that Git has silently left out, such as one in a directory named `.GIT`."""
-        absent = self._unstaged(self._found.entries)
+        absent = self._missing_from_listing(self._found.entries)
         if not absent:
             return
         # Try once more, because a file is also left out if an editor was replacing it at that moment.
         await self._repository.update_index(absent, "--add", "--remove", "--info-only")
-        await self._list()
-        for path in self._unstaged(absent):
+        await self._read_listing()
+        for path in self._missing_from_listing(absent):
             file = f"{self._repository.top}/{path}"
             if os.path.lexists(file):  # noqa: ASYNC240 - one quick call
                 message = f"Git does not accept the name {display_path(file)}"
                 raise PistageError(Code.INVALID, message, hint="rename the file, or add it to .gitignore")
-            raise self._changed(path)
+            raise self._changed_error(path)
 
-    def _unstaged(self, paths: Iterable[str]) -> list[str]:
+    def _missing_from_listing(self, paths: Iterable[str]) -> list[str]:
         return [path for path in paths if os.fsencode(path) not in self.listing]
 
     async def _store_blobs(self, paths: Collection[str]) -> None:
@@ -183,27 +186,31 @@ class StagedFiles:
         rows = b"".join(b"%s\t%s\0" % (self._row(path), os.fsencode(path)) for path in sorted(paths))
         await self._repository.git("update-index", "-z", "--index-info", stdin=rows)
         await self._repository.update_index(paths, "--add", "--remove")
-        await self._list()
+        await self._read_listing()
         sizes = {path: self._found.sizes[path] for path in paths if path in self.files}
-        again = await run_in_thread(self._scan, self._repository.top, sizes)
-        for path, one in again.items():
+        rescanned = await run_in_thread(self._compare_with_blobs, self._repository.top, sizes)
+        for path, file in rescanned.items():
             # A file without a filter must match the blob that was just made from it, unless it was edited meanwhile.
             # An edited file keeps its first scan, so that the upload detects the edit by the checksum.
-            was_edited = one.match is BlobMatch.UNKNOWN and path not in self._found.filters
+            was_edited = file.match is BlobMatch.UNKNOWN and path not in self._found.filters
             if not was_edited:
-                self.files[path] = one
+                self.files[path] = file
 
-    async def _use_staged_versions(self, copies: Path) -> None:
-        """Check out the files whose staged version is sent into `copies`, without filters, and point `files` there."""
-        found = self._found
-        replaced = {path for path in {*found.filters, *found.overlooked} if self._is_replaced(path)}
-        replaced |= self._with_crlf & self.files.keys()
-        if replaced:
-            await self._repository.write_unfiltered(replaced, copies, set(found.filters.values()))
-            sizes = await run_in_thread(_sizes, copies, replaced)
-            self.files |= await run_in_thread(self._scan, copies, sizes)
+    async def _check_out_staged_versions(self, into: Path) -> None:
+        """Check out, without filters, the files that are not sent as they are on disk, and point `files` at these."""
+        filters = self._found.filters
+        paths = {
+            path
+            for path in {*filters, *self._found.overlooked}
+            if path in self.lfs or self._match_of(path) is BlobMatch.UNKNOWN
+        }
+        paths |= self._with_crlf & self.files.keys()
+        if paths:
+            await self._repository.write_unfiltered(paths, into, set(filters.values()))
+            sizes = await run_in_thread(_sizes, into, paths)
+            self.files |= await run_in_thread(self._compare_with_blobs, into, sizes)
 
-    def _scan(self, directory: Path, sizes: Mapping[str, int]) -> dict[str, ScannedFile]:
+    def _compare_with_blobs(self, directory: Path, sizes: Mapping[str, int]) -> dict[str, ScannedFile]:
         """Compare each file in `sizes`, as it is below `directory`, with its staged blob."""
         top = str(directory)
         return {
@@ -218,40 +225,32 @@ class StagedFiles:
             for path, size in sizes.items()
         }
 
-    def _match(self, path: str) -> BlobMatch:
+    def _match_of(self, path: str) -> BlobMatch:
         return self.files[path].match if path in self.files else BlobMatch.UNKNOWN
 
-    def _has_blob(self, path: str, head: Listing) -> bool:
+    def _is_blob_available(self, path: str, head: Listing) -> bool:
         """Return whether a file's staged blob is available without storing it: rebuilt by the agent, or in Git."""
-        match = self._match(path)
-        if path in self._found.overlooked:  # it was not staged again, so Git already has its blob
-            return True
-        # A file with `eol=crlf` is written anew from its blob, so Git must have the blob even if the two are equal.
+        if path in self._found.overlooked:
+            return True  # it was not staged again, so Git already has its blob
+        match = self._match_of(path)
         if match is BlobMatch.EQUAL and path not in self._with_crlf:
+            return True  # the agent rebuilds it; but a file with `eol=crlf` is checked out from its blob here
+        if head.get(os.fsencode(path)) != self._row(path):
+            return False  # the blob is new
+        # HEAD has the staged blob. It remains to decide whether that blob is right for the file.
+        if match is not BlobMatch.UNKNOWN:
             return True
-        is_committed = head.get(os.fsencode(path)) == self._row(path)
-        if match is not BlobMatch.UNKNOWN:  # the staged id is right, and Git has that blob if HEAD has it
-            return is_committed
-        return is_committed and self._cannot_be_compared(path)
-
-    def _cannot_be_compared(self, path: str) -> bool:
-        """Return whether a file is `UNKNOWN` for a reason other than an edit, so that its committed blob is trusted."""
-        is_unwanted_lfs_file = path not in self.files  # no task wants its content, so it was not scanned
-        # Running such a filter again is slow, and an encrypting filter may give another result.
-        has_other_filter = self._found.filters.get(path) not in {None, _LFS}
-        return is_unwanted_lfs_file or has_other_filter
+        if path not in self.files:
+            return True  # an LFS file whose content no task wants, so it was not scanned
+        # Trust the result of another filter, because running it again is slow, and encryption may give another result.
+        # Without such a filter, the file has been edited.
+        return self._found.filters.get(path) not in {None, _LFS}
 
     def _is_lfs_content(self, path: str, file: ScannedFile) -> bool:
         return file.match is BlobMatch.CONVERTED and self._found.filters.get(path) == _LFS
 
-    def _is_replaced(self, path: str) -> bool:
-        """Return whether the staged version of a filtered or overlooked file is sent instead of the one on disk.
-
-        That is so for an LFS file, and for any file that does not match its blob.
-        """
-        return path in self.lfs or self._match(path) is BlobMatch.UNKNOWN
-
-    def _checked_target(self, path: str, written: bytes) -> bytes:
+    def _link_target(self, path: str, written: bytes) -> bytes:
+        """Return a link's target as Git has staged it. `written` is the target on disk."""
         if not is_link_target(written):
             message = (
                 f"Git tracks {display_path(f'{self._repository.top}/{path}')} as a link, but it has no valid target"
@@ -261,15 +260,15 @@ class StagedFiles:
         for target in (written, written.replace(b"\\", b"/"), written.replace(b"\r\n", b"\n")):
             if object_id(self.algorithm, b"blob", len(target), [target]) == id_in(self._row(path)):
                 return target
-        raise self._changed(path)
+        raise self._changed_error(path)
 
     def _row(self, path: str) -> bytes:
         """Return a path's row in `listing`. Raise TreeChangedError if it has none, since the file has disappeared."""
         if (row := self.listing.get(os.fsencode(path))) is None:
-            raise self._changed(path)
+            raise self._changed_error(path)
         return row
 
-    def _changed(self, path: str) -> TreeChangedError:
+    def _changed_error(self, path: str) -> TreeChangedError:
         return TreeChangedError.of(f"{self._repository.top}/{path}")
 
 

@@ -1,8 +1,8 @@
 """Detection of indentation mistakes that move a command or a guard (`when`, `needs`, ...) to where it has no effect.
 
-The command or guard can end up under an unknown key, in a free-form mapping such as `env`, or in a multi-line string.
-Free-form mappings and strings can contain anything, so a key in them is an error only if it has no other plausible
-meaning. For example, this defines a variable named `when`, and the step runs unconditionally:
+The command or guard can end up under an unknown key, in a free-form mapping such as `env`, or in a multi-line string
+(see `keys_in_text`). A free-form mapping can contain anything, so a key in it is an error only if it has no other
+plausible meaning. For example, this defines a variable named `when`, and the step runs unconditionally:
 
     - run: ./deploy
       env:
@@ -22,34 +22,30 @@ still used, for example as a variable.
 from __future__ import annotations
 
 import re
-from functools import partial
-from itertools import accumulate
-from math import inf
 from typing import Final
 
 from pistage.core.definition.document.declaration import NOTE, Level
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.shell_contexts import ShellReader
+from pistage.core.definition.document.keys_in_text import NESTED_KEY, check_keys_in_text
 from pistage.core.definition.document.unknown_keys import GUARDS, WORK
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_null, shortened
 
 #: The code of a diagnostic about repository events outside the top-level `on`.
 MISPLACED_EVENT: Final = "misplaced-event"
-_NESTED: Final = "nested-key"
 _EVENTS: Final = frozenset({"push", "pull_request"})
 #: Mappings in which the author chooses the key names. In any other mapping, a misplaced key is caught because its value
 #: is invalid there.
-_FREE_NAMES: Final = ("env", "environment", "secrets", "with", "settings", "matrix", "artifacts", "files", "agent")
+_FREE_FORM_KEYS: Final = ("env", "environment", "secrets", "with", "settings", "matrix", "artifacts", "files", "agent")
 #: Keys whose value is free text.
-_TEXTS: Final = frozenset({"description", "todo", "title", "message", "stdin"})
+_FREE_TEXT_KEYS: Final = frozenset({"description", "todo", "title", "message", "stdin"})
 #: Keys that get a warning inside any free-form mapping, such as `with`. Other keys, such as `image`, are too common as
 #: parameter or setting names.
-_SIGNIFICANT: Final = GUARDS | {"run", "dep", "concurrency", "schedule", "after", "on"}
+_SUSPECT_IN_ANY_MAPPING: Final = GUARDS | {"run", "dep", "concurrency", "schedule", "after", "on"}
+#: The free-form mappings in which any pipeline key gets a warning.
+_VARIABLE_MAPPINGS: Final = frozenset({"env", "environment", "secrets"})
 #: A value of `when` that is clearly a condition: a keyword such as `always`, or an expression that starts with a
 #: reference such as `.git.branch`. `not`, `{{` and `(` may come before the reference.
 _CONDITION: Final = re.compile(r"(success|failure|always|false)$|(not |\{\{ ?|\()*\.[^\W\d][\w.]*( |$)")
-#: A line that looks like a YAML key, such as `when: always`, or with `dash`, like `- run: make`.
-_KEY_LINE: Final = re.compile(r" *(?P<dash>- +)?(?P<key>\w+):( |$)")
 
 
 def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarNode | None:
@@ -110,21 +106,23 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
     if level.what == "a step":
         _check_last_key_of_step(report, node, level)
     for key, value in node.entries.items():
-        if key not in level.keys:
-            continue
-        if key in _TEXTS:
-            if found := find_work(report, node.keys[key], value):  # free text cannot contain a command or a guard
-                _report_nested(report, found, key, is_error=True)
-                continue
-        else:
-            _check_items(report, key, value)
-        if isinstance(value, ScalarNode) and key in {"run", "script", "description", "message"}:
-            _check_lines(report, key, value)
-        elif isinstance(value, MapNode) and key in _FREE_NAMES:
-            is_for_action = key == "with" and node.get("dep") is not None  # the action chooses these names
-            if not is_for_action:
-                for names in _mappings_of_names(key, value):
-                    _check_names(report, key, names, level)
+        if key in level.keys:
+            _check_value(report, node, key, value, level)
+
+
+def _check_value(report: DocumentReport, node: MapNode, key: str, value: Node, level: Level) -> None:
+    if key not in _FREE_TEXT_KEYS:
+        _check_joined_items(report, key, value)
+    elif misplaced_key := find_work(report, node.keys[key], value):  # free text cannot contain a command or a guard
+        _report_nested(report, misplaced_key, key, is_error=True)
+        return
+    if isinstance(value, ScalarNode) and key in {"run", "script", "description", "message"}:
+        check_keys_in_text(report, key, value)
+    elif isinstance(value, MapNode) and key in _FREE_FORM_KEYS:
+        if key == "with" and node.get("dep") is not None:
+            return  # the called action chooses these names
+        for mapping in _free_form_mappings(key, value):
+            _check_free_form_mapping(report, key, mapping, level)
 
 
 def _check_last_key_of_step(report: DocumentReport, step: MapNode, level: Level) -> None:
@@ -132,10 +130,10 @@ def _check_last_key_of_step(report: DocumentReport, step: MapNode, level: Level)
     last = next(reversed(step.entries), "")
     if last in level.keys and _is_blank(step.entries[last]):
         hint = "remove it; if it is the name of a task, indent it less"
-        report.warn(step.keys[last], _NESTED, f"'{last}' at the end of a step has no value", hint)
+        report.warn(step.keys[last], NESTED_KEY, f"'{last}' at the end of a step has no value", hint)
 
 
-def _mappings_of_names(key: str, value: MapNode) -> list[MapNode]:
+def _free_form_mappings(key: str, value: MapNode) -> list[MapNode]:
     """Return the free-form mapping `value`, and for a matrix also the rows of its `include` and `exclude`."""
     mappings = [value]
     if key == "matrix":
@@ -145,29 +143,23 @@ def _mappings_of_names(key: str, value: MapNode) -> list[MapNode]:
     return mappings
 
 
-def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Level) -> None:
-    """Report pipeline keys that were accidentally indented into a free-form mapping such as `env`.
-
-    For example, a `when` under `env` defines a variable instead of a condition. These keys are reported:
-
-    - Under `env`, `environment` and `secrets`: any key of the enclosing `level`, any guard, `run` and `dep`.
-    - In the other mappings: only those of them that are in `_SIGNIFICANT`.
-    - Under `with` and `settings`, also a key whose value contains a command or a guard. It may be a whole task.
-
-    A key must start its own line. The first entry is taken as intended, because the mapping would be empty without it.
+def _check_free_form_mapping(report: DocumentReport, parent: str, mapping: MapNode, level: Level) -> None:
+    """Report the keys of the enclosing `level` that were accidentally indented into a mapping such as `env`.
 
     It is an error if repository events or a guard lose their effect, and otherwise a warning.
     """
-    for name, value in list(names.entries.items())[1:]:
-        key = names.keys[name]
+    # The first entry is taken as intended, because the mapping would be empty without it.
+    for name, value in list(mapping.entries.items())[1:]:
+        key = mapping.keys[name]
         looks_like_task = parent in {"with", "settings"} and find_work(report, key, value) is not None
         is_pipeline_key = name in level.keys or name in GUARDS or name in {"run", "dep"}
-        is_suspect = (looks_like_task or is_pipeline_key) and _may_be_misindented(report, name, key)
-        if not is_suspect:
+        if not (looks_like_task or is_pipeline_key):
+            continue
+        if not _may_be_misindented(report, name, key):
             continue
         if name == "on" and _names_event(value) and level.what == "a pipeline file":
             _report_nested(report, key, parent, is_error=True, code=MISPLACED_EVENT)
-        elif looks_like_task or name in _SIGNIFICANT or parent in {"env", "environment", "secrets"}:
+        elif looks_like_task or name in _SUSPECT_IN_ANY_MAPPING or parent in _VARIABLE_MAPPINGS:
             # A plugin defines the names under `settings`, and may have a `when` of its own.
             loses_guard = parent != "settings" and is_guard(report, name, value)
             _report_nested(report, key, parent, is_error=loses_guard)
@@ -183,10 +175,10 @@ def _may_be_misindented(report: DocumentReport, name: str, key: ScalarNode) -> b
 
 
 def _report_nested(
-    report: DocumentReport, key: ScalarNode, parent: str, *, is_error: bool, code: str = _NESTED
+    report: DocumentReport, key: ScalarNode, parent: str, *, is_error: bool, code: str = NESTED_KEY
 ) -> None:
     message = f"'{shortened(key.text)}' is inside '{parent}', so it is only a name there"
-    hint = "indent it less" + ("; if the name is intended, put it in quotes" if parent in _FREE_NAMES else "")
+    hint = "indent it less" + ("; if the name is intended, put it in quotes" if parent in _FREE_FORM_KEYS else "")
     if parent == "artifacts" and key.text in {"when", "paths"}:
         hint = (
             "an artifact's options go under its name: artifacts: {report: {paths: report.html, when: always}};"
@@ -198,85 +190,7 @@ def _report_nested(
         report.warn(key, code, message, hint)
 
 
-def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
-    """Report keys that were indented too far and became the last lines of a multi-line YAML string.
-
-    An example is a `when:` line at the end of a `run` script. Similar lines inside a shell here-document are not
-    reported, because the closing delimiter follows them. The start of a step in the middle of `run` gets a warning.
-
-    It is an error only if a guard or a command key ends a `run` script, and the shell would certainly try to run it.
-    """
-    if report.source is None or ":" not in value.text or not report.source.is_block(value):
-        return
-    lines = value.text.split("\n")
-    trailing_key = _first_trailing_key(lines, report)
-    shell = ShellReader(value.text)
-    offsets = [0, *accumulate(len(line) + 1 for line in lines)]  # where each line starts in the text
-    suspect = trailing_key
-    if suspect is None and key == "run":
-        suspect = _first_step(lines, offsets, shell)
-    if suspect is None:
-        return
-    line_index, name = suspect
-    shell_would_run_it = _certainly_starts_command(value.text, offsets[line_index], shell)
-    loses_guard_or_work = trailing_key is not None and name in GUARDS | WORK
-    is_error = key == "run" and loses_guard_or_work and shell_would_run_it
-    note = partial(report.slip, effect="") if is_error else report.warn
-    place = SourcePosition(line=value.line + 1 + line_index, path=value.path)  # the text starts below the `|` or `>`
-    note(place, _NESTED, f"'{name}:' is a line of the text of '{key}', not a key", "indent it less")
-
-
-def _certainly_starts_command(script: str, offset: int, shell: ShellReader) -> bool:
-    """Return whether the shell would run the line at `offset` as a command, and not read it as part of a string."""
-    # The script's templates are not rendered yet. If one contains a `#`, `shell` may take the rest of that line for a
-    # comment and miss a quote in it, so its answer is unreliable.
-    if _has_hash_in_template(script[:offset]):
-        return False
-    return shell.starts_command(offset)
-
-
-def _has_hash_in_template(text: str) -> bool:
-    """Return whether `text` has a `#` between `{{` and `}}`."""
-    templates = (part.partition("}}")[0] for part in text.split("{{")[1:])
-    return any("#" in template for template in templates)
-
-
-def _first_trailing_key(lines: list[str], report: DocumentReport) -> tuple[int, str] | None:
-    """Find where a multi-line string stops being text and continues as YAML keys. Return that line's index and key.
-
-    The line must look like a known key. Each later line must look like YAML too: it is a key, a list item, a comment or
-    blank, or it is indented further, like a key's value. Any other line is "ordinary text".
-
-    For the lines `make`, `when: always` and `timeout: 5m`, the result is (1, "when"). If `make test` followed them at
-    the same indentation, the script would continue there, and the result would be None.
-    """
-    first = None
-    text_depth = inf  # the least indentation of the ordinary text below the current line
-    for at, line in reversed(list(enumerate(lines))):
-        depth = len(line) - len(line.lstrip(" "))
-        if found := _KEY_LINE.match(line):
-            name = found["key"]
-            # `homes` maps Pistage's keys to the places where they are valid: a file, a task or a step.
-            is_known_key = name in report.lint_report.homes or name in GUARDS | WORK
-            if depth < text_depth and is_known_key:
-                first = at, name
-        elif line.strip() and not line.lstrip().startswith(("- ", "#")):
-            text_depth = min(text_depth, depth)
-    return first
-
-
-def _first_step(lines: list[str], offsets: list[int], shell: ShellReader) -> tuple[int, str] | None:
-    """Return the index and the key of the first command that looks like the start of a step, such as `- run: |`."""
-    for at, line in enumerate(lines):
-        found = _KEY_LINE.match(line)
-        if found is None or not found["dash"]:
-            continue
-        if found["key"] in WORK | {"name"} and shell.starts_command(offsets[at]):
-            return at, found["key"]
-    return None
-
-
-def _check_items(report: DocumentReport, key: str, value: Node) -> None:
+def _check_joined_items(report: DocumentReport, key: str, value: Node) -> None:
     """Report list items that YAML has joined into one string because of their indentation or a missing dash.
 
     The `rows` of an unquoted scalar are the lines of the file that YAML has joined. For example:

@@ -91,8 +91,8 @@ class AgentService:
     processes, but containers keep running for the next agent process to resume. `request_leave` drains the agent: it
     accepts no new tasks, and stops once the current tasks have finished or `drain_timeout` has passed.
 
-    The runtime's "offer" is its capacity, labels and restrictions. The callback `on_registered` is called once the
-    masters know the offer, or know why the runtime does not work. It is called again after later heartbeats.
+    The callback `on_registered` is called once the masters know the runtime's capacity, or know why the runtime does
+    not work. It is called again after later heartbeats.
 
     An attempt goes through these stages:
 
@@ -116,8 +116,6 @@ class AgentService:
     `_runs` tracks the runs that have networks or volumes here, and removes those once the run has ended and has no
     attempt left. A run is "bound" to this agent once one of its tasks has begun here that mounts a volume or belongs to
     a "gang", which is a group of tasks that must share an agent.
-
-    `_session.retirement` is "" until the masters take the agent out of service, and then holds their reason.
 
     The constructor raises PistageError `usage` if the configured log compression codec is not installed.
     """
@@ -149,29 +147,38 @@ class AgentService:
         )
         self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation, self._transfers)
         self._defaults = AgentDefaults.load(settings, os.environ)
-        self._runners: dict[str, Runner] = {}
-        self._entries: dict[str, JournalEntry] = {}
+
+        # The attempts, by stage.
         self._pending = PendingAssignments()
+        self._entries: dict[str, JournalEntry] = {}
+        self._runners: dict[str, Runner] = {}
+
         self._admission = Admission()
-        self._images = ImageQueryResponder(self._runtime)
-        self._runs = LocalRuns(self._runtime, self._held, self._run_in_background, self._session.calls)
+        self._image_queries = ImageQueryResponder(self._runtime)
+        self._runs = LocalRuns(self._runtime, self._assignments, self._run_in_background, self._session.calls)
         self._housekeeper = Housekeeper(
             settings.data_dir, settings.disk_free_min, self._admission, lambda: self.attempt_count > 0
         )
         self._builders = WarmBuilders(self._runtime, settings, self._run_in_background)
         self._orphans = OrphanSweeper(self._runtime, self._session.calls)
+        self._mask_files = SecretFiles(settings.data_dir / "masks")  # separate from the files of a runtime
+
+        # `_serve` sets these when the agent starts.
         self._background: asyncio.TaskGroup | None = None
+        self._journal: Journal | None = None
+        self._lease: Lease | None = None
         self._gpus = GpuPool()
         self._offered_gpus: Sequence[Gpu] = ()
-        self._lease: Lease | None = None
-        self._stopping = asyncio.Event()
-        self._settled = asyncio.Event()  # wakes `_wait_until_drained` when an attempt or a report is done
-        self._is_open = False  # whether the runtime is open and can start work
-        self._journal: Journal | None = None
-        self._mask_files = SecretFiles(settings.data_dir / "masks")  # separate from the files of a runtime
+        self._is_runtime_open = False
+
+        # Registration. The runtime's "offer" is its capacity, labels and restrictions.
         self._announced_offer = self._runtime.offer  # in the latest hello
         self._offer_changed = asyncio.Event()
         self._on_registered = on_registered
+
+        # Shutdown.
+        self._stop_requested = asyncio.Event()
+        self._drain_progress = asyncio.Event()  # wakes `_wait_until_drained` when an attempt or a report is done
 
     @property
     def agent_id(self) -> str:
@@ -195,8 +202,8 @@ class AgentService:
 
     def request_stop(self) -> None:
         """Make `run` return soon, without waiting for running tasks."""
-        self._stopping.set()
-        self._settled.set()
+        self._stop_requested.set()
+        self._drain_progress.set()
 
     def request_leave(self) -> None:
         """Stop accepting tasks, and make `run` return once the running tasks finish.
@@ -216,7 +223,7 @@ class AgentService:
             self._id = agent_id
             log.info("agent=%s name=%s runtime=%s starts", self._id, self._name, self._runtime.name)
             async with asyncio.TaskGroup() as group:
-                work = group.create_task(self._work(), name="agent")
+                work = group.create_task(self._serve(), name="agent")
                 stop = group.create_task(self._wait_for_stop(), name="stop")
                 await asyncio.wait([work, stop], return_when=asyncio.FIRST_COMPLETED)
                 if not work.done():
@@ -226,6 +233,8 @@ class AgentService:
                 work.cancel()
                 stop.cancel()
 
+    # --- shutdown -------------------------------------------------------------------------------------------
+
     async def _wait_for_stop(self) -> None:
         """Wait until the agent has been asked to shut down and is ready to exit.
 
@@ -233,32 +242,28 @@ class AgentService:
         `drain_timeout` to finish. Unfinished attempts are then reported as lost, provided that a master is connected
         and the runtime cannot run them without the agent.
         """
-        async with asyncio.TaskGroup() as group:
-            waits = [group.create_task(event.wait()) for event in (self._admission.leaving, self._stopping)]
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            for wait in waits:
-                wait.cancel()
-        if self._stopping.is_set():
+        await _wait_for_any(self._admission.leaving, self._stop_requested)
+        if self._stop_requested.is_set():
             return
         for runner in self._runners.values():
-            self._drain_holds(runner)
+            self._end_pauses_if_leaving(runner)
         wait_s = self._settings.drain_timeout
         log.info("stopping: %d attempts have up to %g s to finish", self.attempt_count, wait_s)
         is_drained = await self._wait_until_drained(wait_s)
         if is_drained or self._runtime.is_lasting or not self._session.is_connected:
             return
         # Report attempts that cannot outlive the agent as lost while a master is still connected.
-        for assign in self._held():
-            self._stop(Evict(attempt_id=assign.attempt_id, reason="its agent was stopped"))
+        for assign in self._assignments():
+            self._cancel_or_evict(Evict(attempt_id=assign.attempt_id, reason="its agent was stopped"))
         await self._wait_until_drained(self._settings.stop_grace + _LAST_REPORTS_S)
 
-    def _drain_holds(self, runner: Runner) -> None:
+    def _end_pauses_if_leaving(self, runner: Runner) -> None:
         """If the agent is leaving, end the runner's debugging pauses, unless they would survive a restart."""
-        if self._admission.leaving.is_set() and not self._holds_survive_restart:
+        if self._admission.leaving.is_set() and not self._pauses_survive_restart:
             runner.holds.drain()
 
     @property
-    def _holds_survive_restart(self) -> bool:
+    def _pauses_survive_restart(self) -> bool:
         """Return whether steps that are paused for debugging survive a restart of the agent.
 
         They survive if the runtime keeps steps alive without the agent and the agent is not ephemeral. The same
@@ -268,21 +273,26 @@ class AgentService:
 
     def _has_work_to_wait_for(self) -> bool:
         """Return whether a draining agent still has attempts or reports, apart from paused attempts that outlive it."""
-        paused = [runner for runner in self._runners.values() if runner.is_held] if self._holds_survive_restart else []
+        paused = [runner for runner in self._runners.values() if runner.is_held] if self._pauses_survive_restart else []
         has_other_attempts = len(self._entries) > len(paused)
-        awaits_answer = self._reports.has_any and not self._session.retirement
+        awaits_answer = self._reports.has_any and not self._is_retired
         return has_other_attempts or bool(self._pending) or awaits_answer
 
     async def _wait_until_drained(self, wait_s: float) -> bool:
         """Wait until all attempts are finished and reported, or a stop is requested. Return False on timeout."""
         try:
             async with asyncio.timeout(wait_s):
-                while self._has_work_to_wait_for() and not self._stopping.is_set():
-                    self._settled.clear()
-                    await self._settled.wait()
+                while self._has_work_to_wait_for() and not self._stop_requested.is_set():
+                    self._drain_progress.clear()
+                    await self._drain_progress.wait()
         except TimeoutError:
             return False
         return True
+
+    @property
+    def _is_retired(self) -> bool:
+        """Return whether the masters have taken this agent out of service for good."""
+        return bool(self._session.retirement)
 
     async def _wait_for_removals(self) -> None:
         """Wait briefly, at shutdown, for the networks and volumes of runs to be removed.
@@ -290,36 +300,24 @@ class AgentService:
         Do not wait if attempts are still running. The next agent process then does the cleanup.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout(_LAST_TIDY_S if self._session.retirement else _TIDY_S):
+            async with asyncio.timeout(_LAST_TIDY_S if self._is_retired else _TIDY_S):
                 await self._runs.until_released(self._are_attempts_over)
 
     def _are_attempts_over(self) -> bool:
         return not self._pending and all(entry.is_over for entry in self._entries.values())
 
-    async def _work(self) -> None:
+    # --- start-up and the session's lifetime ----------------------------------------------------------------
+
+    async def _serve(self) -> None:
         """Load the journal, open the runtime, start the background work, and stay connected to the masters."""
         try:
             async with asyncio.TaskGroup() as group:
                 self._background = group
-                self._trees.find_leftovers()
-                await self._housekeeper.free_at_start(self._own_caches())
-                self._journal = Journal(self._settings.data_dir / "journal")
-                self._entries = {entry.attempt_id: entry for entry in self._journal.load()}
-                self._mask_files.sweep(self._entries)
-                # Track the lease before connecting: it may expire on the attempts of an earlier agent process before a
-                # master is found.
-                self._lease = Lease(self._settings.data_dir / "lease", self._on_lease_expired)
-                self._lease.resume()
+                await self._load_data_directory()
                 early_session = await self._open_runtime(group)
-                self._set_gpus(gpus_to_offer(await self._runtime.gpus(), self._settings.gpus))
-                for entry in self._entries.values():
-                    devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
-                group.create_task(self._lease.watch())
-                group.create_task(log_errors(self._trees.sweep(set(self._entries)), "removing unpacked trees"))
-                group.create_task(log_errors(self._checkouts.serve(), "cleaning up Git mirrors"))
-                group.create_task(log_errors(self._housekeeper.serve(self._disk_caches()), "freeing disk space"))
-                group.create_task(log_errors(self._orphans.serve(), "removing orphans"))
-                self._is_open = True
+                await self._restore_gpus()
+                self._start_maintenance(group)
+                self._is_runtime_open = True
                 self._admission.note_trouble("")  # clears the problem that `_open_runtime` may have noted
                 if early_session is None:
                     await self._keep_session()
@@ -329,6 +327,31 @@ class AgentService:
             await self._runtime.close()
             if self._journal is not None:
                 self._journal.close()
+
+    async def _load_data_directory(self) -> None:
+        """Free disk space, and load the journal and the lease that an earlier agent process has left."""
+        self._trees.find_leftovers()
+        await self._housekeeper.free_at_start(self._own_caches())
+        self._journal = Journal(self._settings.data_dir / "journal")
+        self._entries = {entry.attempt_id: entry for entry in self._journal.load()}
+        self._mask_files.sweep(self._entries)
+        # Track the lease before connecting: it may expire on the loaded attempts before a master is found.
+        self._lease = Lease(self._settings.data_dir / "lease", self._on_lease_expired)
+        self._lease.resume()
+
+    async def _restore_gpus(self) -> None:
+        """Find the GPUs to offer, and mark those that the loaded attempts use."""
+        self._set_gpus(gpus_to_offer(await self._runtime.gpus(), self._settings.gpus))
+        for entry in self._entries.values():
+            devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
+
+    def _start_maintenance(self, group: asyncio.TaskGroup) -> None:
+        assert self._lease is not None, "the lease is loaded with the data directory"
+        group.create_task(self._lease.watch())
+        group.create_task(log_errors(self._trees.sweep(set(self._entries)), "removing unpacked trees"))
+        group.create_task(log_errors(self._checkouts.serve(), "cleaning up Git mirrors"))
+        group.create_task(log_errors(self._housekeeper.serve(self._disk_caches()), "freeing disk space"))
+        group.create_task(log_errors(self._orphans.serve(), "removing orphans"))
 
     async def _open_runtime(self, group: asyncio.TaskGroup) -> asyncio.Task[None] | None:
         """Initialize the runtime that runs steps, such as Docker.
@@ -362,19 +385,20 @@ class AgentService:
         return caches
 
     def _needed_images(self) -> set[str]:
-        """Return the images of the builders and of the held attempts, which must not be evicted."""
-        return self._builders.images.union(*(assign.task.images for assign in self._held()))
+        """Return the images of the builders and of this agent's attempts, which must not be evicted."""
+        return self._builders.images.union(*(assign.task.images for assign in self._assignments()))
 
     async def _keep_session(self) -> None:
-        """Stay connected to the masters until they retire this agent, which takes it out of service.
-
-        Then remove the resources of all attempts and runs on the agent, and shut down.
-        """
+        """Stay connected to the masters until they retire this agent, which takes it out of service."""
         if self._settings.exit_when_idle is not None:
-            self._run_in_background(self._stop_when_alone())
+            self._run_in_background(self._stop_without_masters())
         await self._session.run()
+        await self._retire()
+
+    async def _retire(self) -> None:
+        """Remove the resources of all attempts and runs, and shut down. `_session.retirement` has the reason."""
         log.info("agent=%s exits: %s", self._id, self._session.retirement)
-        for assign in self._held():
+        for assign in self._assignments():
             # Only a runner can remove an attempt's resources. An attempt from an earlier agent process may not have a
             # runner yet.
             if assign.attempt_id in self._entries and assign.attempt_id not in self._runners:
@@ -385,7 +409,7 @@ class AgentService:
         await self._wait_until_drained(_LAST_TIDY_S)
         self.request_stop()
 
-    async def _stop_when_alone(self) -> None:
+    async def _stop_without_masters(self) -> None:
         """Shut down once the agent has gone too long without a master, a task or a run."""
         await self._idleness.until_alone(lambda: self._session.is_connected or self._runs.has_any)
         log.warning("agent=%s exits: no master admitted it within exit_when_idle", self._id)
@@ -414,7 +438,7 @@ class AgentService:
         )
         held = (
             HeldAttempt(attempt_id=assign.attempt_id, run_id=assign.run_id, fence=assign.fence)
-            for assign in self._held()
+            for assign in self._assignments()
         )
         refusal = self._admission.refusal_for_hello()
         # In this message, `is_leaving` only means that the agent accepts no tasks, for whatever reason.
@@ -422,8 +446,9 @@ class AgentService:
             info=info, held=tuple(held), is_leaving=bool(refusal), refusal=refusal, config_file=self._config_file
         )
 
-    def _held(self) -> list[Assign]:
-        return [one.assign for one in (*self._entries.values(), *self._pending)]
+    def _assignments(self) -> list[Assign]:
+        """Return the assignments of all attempts on this agent, including the pending ones."""
+        return [attempt.assign for attempt in (*self._entries.values(), *self._pending)]
 
     async def welcomed(self, welcome: Welcome, *, sent_s: float) -> None:
         """Synchronize with a master that has just accepted the agent's connection.
@@ -453,7 +478,7 @@ class AgentService:
         ids_in_use = ChainMap[str, Any](self._entries, self._builders.by_id)
         self._runs.tidy(welcome, ids_in_use)
         self._orphans.cluster_id = welcome.cluster_id
-        self._check_offer()
+        self._check_registration()
 
     def id_taken(self, reason: str) -> None:
         """Switch to a new agent id, because an agent with a copy of this data directory has the same id.
@@ -477,11 +502,12 @@ class AgentService:
         """
         assert self._lease is not None, "the lease is created before any session"
         self._lease.renew(sent_s)
-        if self._is_open or self._runtime.trouble:  # while the runtime opens, an empty `trouble` must not admit tasks
+        # While the runtime opens, an empty `trouble` must not admit tasks.
+        if self._is_runtime_open or self._runtime.trouble:
             self._admission.note_trouble(self._runtime.trouble)
-        self._check_offer()
+        self._check_registration()
 
-    def _check_offer(self) -> None:
+    def _check_registration(self) -> None:
         """Register again if the runtime's offer has changed. Otherwise call `on_registered`, unless still starting."""
         if self._runtime.offer != self._announced_offer:
             self._offer_changed.set()
@@ -501,7 +527,7 @@ class AgentService:
             case UnknownAssign(part=part):
                 self._refuse(message, f"the agent {self._name} is too old for a part of the task ({part}): upgrade it")
             case Cancel() | Evict():
-                self._stop(message)
+                self._cancel_or_evict(message)
             case EndHold(attempt_id=attempt_id) if attempt_id in self._runners:
                 self._runners[attempt_id].holds.take(message)
             case Recall(attempt_id=attempt_id) if attempt_id in self._runners:
@@ -516,7 +542,7 @@ class AgentService:
             case OutputRefused():
                 self._outbox.on_refused(message)
             case AskImages():
-                self._images.take(message)
+                self._image_queries.take(message)
             case Release(run_id=run_id):
                 self._runs.end(run_id)
             case _:
@@ -530,7 +556,7 @@ class AgentService:
         return [
             self._reports.pump(send),
             self._outbox.pump(send),
-            self._images.pump(send),
+            self._image_queries.pump(send),
             self._admission.announce(send),
             self._until_offer_changes(),
         ]
@@ -555,7 +581,7 @@ class AgentService:
         # again if it can use a warm builder, which is an engine that keeps running between attempts.
         assign = with_engine(assign, self._settings.engine_image)
         assign = self._builders.without_engine(assign)
-        self._run_in_background(self._begin(self._pending.add(assign)))
+        self._run_in_background(self._journal_and_start(self._pending.add(assign)))
 
     def _accepts_while_closed(self, assign: Assign) -> bool:
         """Return whether the task's run has volumes here, and the agent rejects other tasks only for lack of disk."""
@@ -583,7 +609,7 @@ class AgentService:
         self._reports.add(replace(lost, is_returned=self._admission.is_closed))
         self._pending.settle(assign.attempt_id)
 
-    async def _begin(self, pending: PendingAssignment) -> None:
+    async def _journal_and_start(self, pending: PendingAssignment) -> None:
         """Save a newly assigned attempt in the write-ahead log, and start the attempt.
 
         If a request to cancel or evict the attempt arrived during the write, apply that request after the start.
@@ -603,7 +629,7 @@ class AgentService:
         try:
             entry = await self._pending.begin(pending, self._journal)
         except JournalError as error:
-            self._suspend(error)
+            self._suspend_admission(error)
             self._refuse_pending(pending, str(error))
             return
         self._entries[attempt_id] = entry
@@ -612,15 +638,15 @@ class AgentService:
             return
         self._start_runner(entry)
         if pending.stop is not None:
-            self._stop(pending.stop)
+            self._cancel_or_evict(pending.stop)
 
     def _refuse_pending(self, pending: PendingAssignment, reason: str) -> None:
         if not pending.is_abandoned:
             self._refuse(pending.assign, reason)
-        self._settled.set()
+        self._drain_progress.set()
         self._runs.release_if_free(pending.assign.run_id)
 
-    def _stop(self, message: Cancel | Evict) -> None:
+    def _cancel_or_evict(self, message: Cancel | Evict) -> None:
         runner = self._runners.get(message.attempt_id)
         if runner is None:
             self._pending.stop(message)
@@ -656,14 +682,14 @@ class AgentService:
         for event in entry.events:  # an earlier agent process may have recorded them without delivering them
             self._reports.add(event)
         self._runners[entry.attempt_id] = runner
-        self._drain_holds(runner)
+        self._end_pauses_if_leaving(runner)
         self._run_in_background(self._run_attempt(runner, entry))
 
     async def _run_attempt(self, runner: Runner, entry: JournalEntry) -> None:
         try:
             await runner.run()
         except Exception as error:
-            await self._give_up(runner, error)
+            await self._abort_attempt(runner, error)
         if runner.is_abandoned:
             self._forget(entry)
         else:
@@ -671,10 +697,10 @@ class AgentService:
             if runner.is_acknowledged:
                 self._forget(entry)
 
-    async def _give_up(self, runner: Runner, error: Exception) -> None:
+    async def _abort_attempt(self, runner: Runner, error: Exception) -> None:
         """Abort one attempt after an internal error or a full disk, so that the other attempts can continue."""
         if (trouble := journal_error_in(error)) is not None:
-            self._suspend(trouble)
+            self._suspend_admission(trouble)
             reason = str(trouble)
             log.error("attempt=%s aborted: %s", runner.attempt_id, reason)
         else:
@@ -685,12 +711,14 @@ class AgentService:
         except Exception:
             log.exception("attempt=%s could not be cleaned up", runner.attempt_id)
 
-    def _suspend(self, error: JournalError) -> None:
+    def _suspend_admission(self, error: JournalError) -> None:
         """Reject new tasks until the journal can be written again."""
         assert self._journal is not None, "only an open journal can fail"
         if not self._admission.is_suspended:
             self._admission.suspend(str(error))
             self._run_in_background(self._admission.resume_with(self._journal))
+
+    # --- the lease ------------------------------------------------------------------------------------------
 
     def _check_lease(self) -> None:
         """Stop running tasks if the agent has been out of contact with the masters for longer than its lease.
@@ -712,7 +740,7 @@ class AgentService:
         reason = f"no master answered for {expiry.unanswered_s:.0f} s, so the agent stopped it"
         for pending in self._pending:
             if pending.assign.task.on_partition is not OnPartition.CONTINUE:
-                self._stop(Evict(attempt_id=pending.assign.attempt_id, reason=reason))
+                self._cancel_or_evict(Evict(attempt_id=pending.assign.attempt_id, reason=reason))
         for attempt_id, entry in list(self._entries.items()):
             if entry.is_over or entry.assign.task.on_partition is OnPartition.CONTINUE:
                 continue
@@ -724,6 +752,8 @@ class AgentService:
             log.warning("attempt=%s %s", attempt_id, reason)
             grace_s = max(0.0, min(self._settings.stop_grace, expiry.grace_s))
             self._run_in_background(log_errors(runner.fence_off(reason, grace_s=grace_s), f"attempt={attempt_id}"))
+
+    # --- the end of an attempt ------------------------------------------------------------------------------
 
     def _abandon(self, attempt_id: str, reason: str) -> None:
         runner = self._runners.get(attempt_id)
@@ -745,7 +775,7 @@ class AgentService:
 
     def _on_reported(self, number: int, refused: Sequence[str]) -> None:
         """Handle the acknowledgment of the event batch `number`. `refused` lists the attempts that are outdated."""
-        self._settled.set()
+        self._drain_progress.set()
         for event in self._reports.on_reported(number):
             runner = self._runners.get(event.attempt_id)
             if runner is None or not isinstance(event, Finished) or event.attempt_id in refused:
@@ -763,10 +793,18 @@ class AgentService:
             entry.drop()
             self._housekeeper.wake()
             self._idleness.restart()
-            self._settled.set()
+            self._drain_progress.set()
             self._runs.release_if_free(entry.assign.run_id)
 
     def _run_in_background(self, job: Coroutine[Any, Any, None]) -> None:
         assert self._background is not None, "background tasks start with the agent"
         with suppress(asyncio.CancelledError):  # the agent is shutting down; its next process does this job
             start_in_group(self._background, job)
+
+
+async def _wait_for_any(*events: asyncio.Event) -> None:
+    async with asyncio.TaskGroup() as group:
+        waits = [group.create_task(event.wait()) for event in events]
+        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        for wait in waits:
+            wait.cancel()

@@ -8,8 +8,12 @@ The attempt that borrows a builder mounts only the engine's socket. That attempt
 runtime's saved state) into its own journal, so that a restarted agent finds the builder again. An idle builder is in
 no journal, so the cleanup after a crash removes it. See decision 0036.
 
-A builder alternates between being lent to one attempt and being idle, until it is retired, which starts its removal.
-Its `notes.entry` is the journal of the attempt that has borrowed it, and None while it is idle.
+A builder is in one of three states. It alternates between the first two until it is retired:
+
+    state     where it shows               `is_released`
+    lent      `notes.entry` is a journal   clear
+    idle      in `WarmBuilders._idle`      set
+    retired   `is_retired` is set          clear, and set once the builder has been removed
 
 A layer cache is an engine's data directory. Only one engine can use it at a time, so a builder holds its layer cache
 even while it is idle. The cache outlives the builder, and a later engine of the same owner can start with it.
@@ -101,7 +105,7 @@ class WarmBuilders:
         if not (builder_id := entry.read(BUILDER)):
             return None
         notes = _BuilderNotes(entry.read(_NOTES), is_inherited=True, is_of_this_boot=entry.is_of_this_boot)
-        return self._add(builder_id, entry, key="", notes=notes)  # an inherited builder is not reused, so needs no key
+        return self._add_lent_builder(builder_id, entry, key="", notes=notes)  # it is never reused, so needs no key
 
     async def acquire(self, entry: JournalEntry, key: str) -> WarmBuilder:
         """Lend an attempt a working builder with the same owner and `key`, or else a new one. Call `release` later.
@@ -110,34 +114,25 @@ class WarmBuilders:
         """
         owner = entry.assign.layer_cache
         task = entry.assign.task.name
-        await self._settle(owner)
+        await self._wait_for_ending(owner)
         while (builder := self._best_idle(owner, key, task)) is not None:
-            is_usable = False
             self._idle.pop(builder).cancel()
-            try:
-                is_usable = await builder.succeeds(_PROBE)
-                if is_usable:
-                    builder.notes.entry = entry
-                    builder.task = task
-                    builder.uses += 1
-                    log.info("attempt=%s reuses builder=%s", entry.assign.attempt_id, builder.id)
-                    builder.is_released.clear()
-                    return builder
-            finally:
-                if not is_usable:
-                    self._retire(builder)
+            if await self._probe_or_retire(builder):
+                _lend_again(builder, entry)
+                return builder
         await self.free_cache(entry.assign)
         # The attempt's journal records the exact version ("pin") of the engine's image. The builder must use the same.
         pin_key = PIN + builder_context(entry.assign).image
-        builder = self._add(new_id(), entry, key, _BuilderNotes({pin_key: entry.read(pin_key)}))
+        builder = self._add_lent_builder(new_id(), entry, key, _BuilderNotes({pin_key: entry.read(pin_key)}))
         log.info("attempt=%s starts builder=%s", entry.assign.attempt_id, builder.id)
         return builder
 
     async def free_cache(self, assign: Assign) -> None:
         """Remove the idle builders that last built for this task, so that its new engine can take their layer cache."""
-        await self._settle(assign.layer_cache)  # includes the builders that are about to become idle
-        self._retire(*(one for one in self._idle if (one.owner, one.task) == (assign.layer_cache, assign.task.name)))
-        await self._settle(assign.layer_cache)  # waits for the removals
+        await self._wait_for_ending(assign.layer_cache)  # includes the builders that are about to become idle
+        wanted = (assign.layer_cache, assign.task.name)
+        self._retire(*(builder for builder in self._idle if (builder.owner, builder.task) == wanted))
+        await self._wait_for_ending(assign.layer_cache)  # waits for the removals
 
     async def release(self, builder: WarmBuilder, entry: JournalEntry, *, may_stay: bool) -> None:
         """Take a builder back once the attempt's containers are gone. On return, the builder is idle or removed.
@@ -159,27 +154,9 @@ class WarmBuilders:
 
     def with_idle(self, cache: DiskCache) -> DiskCache:
         """Add the layer caches of idle builders to what a runtime can evict. Evicting one removes its builder."""
-
-        async def evict(builder: WarmBuilder) -> bool:
-            if builder not in self._idle:
-                return False
-            # Removing the builder only makes its layer cache unused. That cache is then evicted like any other.
-            cache_name = item_name(builder.notes)
-            self._retire(builder)
-            await wait_at_most(builder.is_released, _WAIT_S)
-            own_caches = [one for one in await cache.list_unused() if one.name == cache_name]
-            were_evicted = [await one.evict() for one in own_caches]
-            return any(were_evicted)
-
-        async def list_unused() -> Sequence[CachedItem]:
-            await self._settle()
-            idle = [
-                CachedItem(name=f"builder={one.id}", used_ns=one.used_ns, evict=partial(evict, one))
-                for one in self._idle
-            ]
-            return [*idle, *await cache.list_unused()]
-
-        return replace(cache, list_unused=list_unused) if cache.has_layer_caches else cache
+        if not cache.has_layer_caches:
+            return cache
+        return replace(cache, list_unused=partial(self._list_evictable, cache))
 
     @property
     def images(self) -> set[str]:
@@ -190,11 +167,22 @@ class WarmBuilders:
         """Remove all builders except those of running attempts, and keep no further ones."""
         self._idle_s = 0
         self._retire(*self._idle)
-        await self._settle()
+        await self._wait_for_ending()
 
     @property
     def _keeps_idle_builders(self) -> bool:
         return self._idle_s != 0
+
+    async def _probe_or_retire(self, builder: WarmBuilder) -> bool:
+        """Return whether a builder still works. Retire it if it does not, or if the probe is interrupted."""
+        try:
+            works = await builder.succeeds(_PROBE)
+        except BaseException:
+            self._retire(builder)
+            raise
+        if not works:
+            self._retire(builder)
+        return works
 
     def _make_idle(self, builder: WarmBuilder) -> None:
         """Start a builder's idle timer. If too many builders are then idle, retire the oldest."""
@@ -213,7 +201,28 @@ class WarmBuilders:
                 return builder
         return matching[0] if matching else None
 
-    async def _settle(self, owner: str | None = None) -> None:
+    async def _list_evictable(self, cache: DiskCache) -> Sequence[CachedItem]:
+        await self._wait_for_ending()
+        idle = [
+            CachedItem(
+                name=f"builder={builder.id}", used_ns=builder.used_ns, evict=partial(self._evict, builder, cache)
+            )
+            for builder in self._idle
+        ]
+        return [*idle, *await cache.list_unused()]
+
+    async def _evict(self, builder: WarmBuilder, cache: DiskCache) -> bool:
+        """Remove an idle builder, and then its layer cache from `cache`. Return whether that cache was evicted."""
+        if builder not in self._idle:
+            return False
+        cache_name = item_name(builder.notes)
+        self._retire(builder)
+        await wait_at_most(builder.is_released, _WAIT_S)
+        layer_caches = [item for item in await cache.list_unused() if item.name == cache_name]
+        were_evicted = [await item.evict() for item in layer_caches]
+        return any(were_evicted)
+
+    async def _wait_for_ending(self, owner: str | None = None) -> None:
         """Wait for the builders that are about to become idle or to be removed: those of `owner`, or by default all."""
         ending = (one for one in self.by_id.values() if one.is_ending and owner in {None, one.owner})
         await all_of([wait_at_most(one.is_released, _WAIT_S) for one in ending])
@@ -225,28 +234,27 @@ class WarmBuilders:
             builder.is_released.clear()
             builder.is_retired.set()
 
-    def _add(self, builder_id: str, entry: JournalEntry, key: str, notes: _BuilderNotes) -> WarmBuilder:
+    def _add_lent_builder(self, builder_id: str, entry: JournalEntry, key: str, notes: _BuilderNotes) -> WarmBuilder:
         notes.entry = entry
         builder = self.by_id[builder_id] = WarmBuilder(self._runtime, _assign_of(builder_id, entry.assign), key, notes)
         # Use an empty context: the current one holds the attempt's secrets, and the builder outlives the attempt.
-        contextvars.Context().run(self._spawn, self._serve(builder))
+        contextvars.Context().run(self._spawn, self._remove_when_retired(builder))
         return builder
 
-    async def _serve(self, builder: WarmBuilder) -> None:
-        """Remove a builder once it is retired. An idle builder is also retired if its engine exits."""
-
-        async def follow() -> None:
-            with suppress(ExecutionError):
-                await log_errors(builder.follow(), f"builder={builder.id}")
-            if builder in self._idle:
-                self._retire(builder)
-
-        async with running(follow()):
+    async def _remove_when_retired(self, builder: WarmBuilder) -> None:
+        """Watch a builder's engine until the builder is retired, and then remove it."""
+        async with running(self._retire_if_engine_exits(builder)):
             await builder.is_retired.wait()
         await retry_until_done(builder.executor.close, f"builder={builder.id} removal")
         log.info("builder=%s was removed", builder.id)
         del self.by_id[builder.id]
         builder.is_released.set()
+
+    async def _retire_if_engine_exits(self, builder: WarmBuilder) -> None:
+        with suppress(ExecutionError):
+            await log_errors(builder.follow(), f"builder={builder.id}")
+        if builder in self._idle:
+            self._retire(builder)
 
 
 class WarmBuilder:
@@ -270,7 +278,7 @@ class WarmBuilder:
         self.is_retired = asyncio.Event()  # set to request the builder's removal
         # Clear while the builder is lent or being removed. Whoever waits for it wakes once the builder is idle or gone.
         self.is_released = asyncio.Event()
-        self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
+        self._engine_command: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
         self._is_ready = False
 
     @property
@@ -288,12 +296,12 @@ class WarmBuilder:
     async def start(self, command: StepCommand) -> None:
         """Start the engine unless it is running, and wait until it is ready. Raises ExecutionError on failure."""
         if not self._is_ready:
-            await self.engine.start(command, self._started.put_nowait)
+            await self.engine.start(command, self._engine_command.put_nowait)
             self._is_ready = True
 
     async def follow(self) -> None:
         """Read the engine's log until it exits."""
-        await (await self._started.get()).ended(OutputTail())
+        await (await self._engine_command.get()).ended(OutputTail())
 
     async def succeeds(self, script: str) -> bool:
         with suppress(ExecutionError, TimeoutError):
@@ -331,6 +339,15 @@ class _BuilderNotes:
             # the builder anyway.
             with suppress(JournalError):
                 await self.entry.flush()
+
+
+def _lend_again(builder: WarmBuilder, entry: JournalEntry) -> None:
+    """Lend a builder that was idle to the attempt of `entry`."""
+    builder.notes.entry = entry
+    builder.task = entry.assign.task.name
+    builder.uses += 1
+    log.info("attempt=%s reuses builder=%s", entry.assign.attempt_id, builder.id)
+    builder.is_released.clear()
 
 
 def _is_reusable(builder: WarmBuilder, entry: JournalEntry) -> bool:

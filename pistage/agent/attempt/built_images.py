@@ -36,6 +36,7 @@ from pistage.wire import now_ms
 from pistage.wire.stored_files import ImageRequest, UploadRequest
 
 _HAS_PRIVATE_BASE: Final = "private-base"  # journal key
+_NOT_STORED: Final = "the built image could not be stored"
 
 
 class AttemptBuiltImages:
@@ -61,7 +62,7 @@ class AttemptBuiltImages:
         self.blobs = ImageBlobs(transfers, files.built_by(entry.assign.image_owner + STORED))
         #: The owner in the names of the images that this attempt builds.
         self.owner = entry.assign.image_owner + (STORED if entry.assign.stores_images else "")
-        self._opened: set[str] = set()
+        self._accessible_names: set[str] = set()  # the images that this attempt has looked up or built
 
     @property
     def has_private_base(self) -> bool:
@@ -91,16 +92,17 @@ class AttemptBuiltImages:
 
         The masters are asked even if the agent has the image, so that the answer is the same on every agent.
         """
-        if name not in self._opened:
-            if built_owner(name) != self._assign.image_owner + STORED:
-                return False
-            with explained(f"image {name} is not available"):
-                found = await self.transfers.requests.image(ImageRequest(**self.about, digest=built_digest(name)))
-                # This attempt's caches must not pass the layers of a private image on to another branch or tag.
-                if found.is_private:
-                    self._entry.write(_HAS_PRIVATE_BASE, True)
-                await self.blobs.open(found.bundle)
-            self._opened.add(name)
+        if name in self._accessible_names:
+            return True
+        if built_owner(name) != self._assign.image_owner + STORED:
+            return False
+        with explained(f"image {name} is not available"):
+            image = await self.transfers.requests.image(ImageRequest(**self.about, digest=built_digest(name)))
+            # This attempt's caches must not pass the layers of a private image on to another branch or tag.
+            if image.is_private:
+                self._entry.write(_HAS_PRIVATE_BASE, True)
+            await self.blobs.open(image.bundle)
+        self._accessible_names.add(name)
         return True
 
     async def fetch(self, name: str) -> ScopedBlobs:
@@ -124,20 +126,28 @@ class AttemptBuiltImages:
         The image goes to the masters if the assignment says so. Otherwise the agent keeps it if `stays_on_agent` or
         `is_tagged` is true. `is_tagged` means that the agent's runtime will get the image under the build's tags.
         """
-        self._opened.add(name)  # the attempt has built this image, so `open` need not ask the masters for it
-        with explained("the built image could not be stored"):
+        self._accessible_names.add(name)
+        if self._assign.stores_images:
+            await self._upload_to_masters(name)
+        else:
+            await self._keep_on_agent(name, is_tagged=is_tagged)
+
+    async def _upload_to_masters(self, name: str) -> None:
+        with explained(_NOT_STORED):
             digest = built_digest(name)
-            parts = await self.blobs.parts_of(digest)
-            if not self._assign.stores_images:
-                kept = self._files.built_by(self.owner)
-                if is_tagged or self.stays_on_agent:
-                    await self._copy_missing_blobs(parts, kept)
-                return
+            part_sizes = await self.blobs.parts_of(digest)
             artifact = image_artifact(digest, is_private=self.is_private)
-            about: dict[str, Any] = {**self.about, "size": sum(parts.values()), "files": len(parts)}
-            await self._announce_upload(UploadRequest(**about, artifact=artifact))
-            stored = await self.blobs.store(parts, labels={})
-        await self.report(ArtifactStored(**about, at=now_ms(), name=artifact, bundle=stored.name))
+            fields: dict[str, Any] = {**self.about, "size": sum(part_sizes.values()), "files": len(part_sizes)}
+            await self._announce_upload(UploadRequest(**fields, artifact=artifact))
+            bundle = await self.blobs.store(part_sizes, labels={})
+        await self.report(ArtifactStored(**fields, at=now_ms(), name=artifact, bundle=bundle.name))
+
+    async def _keep_on_agent(self, name: str, *, is_tagged: bool) -> None:
+        with explained(_NOT_STORED):
+            parts = await self.blobs.parts_of(built_digest(name))
+            destination = self._files.built_by(self.owner)
+            if is_tagged or self.stays_on_agent:
+                await self._copy_missing_blobs(parts, destination)
 
     async def _copy_missing_blobs(self, digests: Iterable[str], destination: ScopedBlobs) -> None:
         for digest in digests:

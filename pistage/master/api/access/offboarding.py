@@ -40,7 +40,7 @@ from pistage.value import Frozen, replace
 
 _SECRET_BYTES: Final = 32
 #: The kinds of resource that get a new credential when transferred, with the audit log action for the change.
-_RENEWED: Final = {DependentKind.WEBHOOK: "webhooks.set", DependentKind.TOKEN: "tokens.create"}
+_RENEWAL_ACTIONS: Final = {DependentKind.WEBHOOK: "webhooks.set", DependentKind.TOKEN: "tokens.create"}
 
 
 async def dependents_response(replica: Replica, before: Account, after: Account | None) -> web.Response:
@@ -51,7 +51,7 @@ async def dependents_response(replica: Replica, before: Account, after: Account 
     """
     async with replica.reader.snapshot() as snapshot:
         dependents = await dependent_queries.of_user(snapshot, before.name, replica.now_ms())
-        items = [_shown(one) for one in owners.stopped_dependents(dependents, before, after)]
+        items = [_view_of(dependent) for dependent in owners.stopped_dependents(dependents, before, after)]
         for item in items:
             if item["kind"] == DependentKind.RECEIVER:  # a notification channel
                 row = await notice_queries.receiver(snapshot, item["project"], item["name"])
@@ -62,9 +62,9 @@ async def dependents_response(replica: Replica, before: Account, after: Account 
 async def renew_webhook(credentials: Credentials, row: Row, owner: str, known_by: tuple[str, ...]) -> str:
     """Give a webhook a new owner and a new secret, and return that secret."""
     secret = secrets.token_urlsafe(_SECRET_BYTES)
-    kept = {key: row[key] for key in ("project", "name", "source", "action")}
+    unchanged = {key: row[key] for key in ("project", "name", "source", "action")}
     command = c.PutWebhook(
-        **kept,
+        **unchanged,
         id=wire.new_id(),
         owner=owner,
         webhook=codec.from_json(Webhook, row["spec"]),
@@ -108,10 +108,10 @@ class DependentTransfer(Frozen, kw_only=False):
         outcome = await self.replica.propose(replace(command, heir=heir))
         # `LOST` is the key of the resources that were stopped or transferred. Each is a list of a `Dependent`'s fields.
         affected = map(Dependent.of, cast("Iterable[list[Any]]", outcome.value[LOST]))
-        items = [_shown(one) | await self._renewed(one, heir, tokens) for one in affected]
+        items = [_view_of(dependent) | await self._renew_credential(dependent, heir, tokens) for dependent in affected]
         return http.answer(UserDependents(items=items), status=201, headers={"Cache-Control": "no-store"})
 
-    async def _renewed(self, one: Dependent, heir: str, tokens: Mapping[str, Row]) -> UserDependent:
+    async def _renew_credential(self, dependent: Dependent, heir: str, tokens: Mapping[str, Row]) -> UserDependent:
         """Give a webhook or API token a new secret after its transfer to the user `heir`.
 
         Return the new secret, or the error message if the renewal fails.
@@ -119,38 +119,49 @@ class DependentTransfer(Frozen, kw_only=False):
         Errors are not raised, because the same HTTP response carries the only copy of the new secrets of other
         resources, and so must still be sent.
         """
-        if not one.is_transferable or one.kind not in _RENEWED:
+        if not dependent.is_transferable or dependent.kind not in _RENEWAL_ACTIONS:
             return {}
-        entry = replace(entry_of(self.request, _RENEWED[one.kind]), project=one.project, target=printable(one.name))
+        entry = replace(
+            entry_of(self.request, _RENEWAL_ACTIONS[dependent.kind]),
+            project=dependent.project,
+            target=printable(dependent.name),
+        )
         known_by = tuple(name for name in self.request[CALLER].witnesses if name != heir)
         try:
             # `witnessed_by` stores `entry` in the audit log with each Raft command that is proposed in the block.
             with self.replica.witnessed_by(RequestAuditEntry(lambda _: entry)):
-                if one.kind is DependentKind.WEBHOOK:
-                    return await self._renew_webhook(one, heir, known_by)
-                return await self._renew_token(tokens.get(one.id), heir, known_by)
+                if dependent.kind is DependentKind.WEBHOOK:
+                    return await self._renew_webhook(dependent, heir, known_by)
+                return await self._renew_token(tokens.get(dependent.id), heir, known_by)
         except PistageError as error:
             return {"problem": error.message}
 
-    async def _renew_webhook(self, one: Dependent, heir: str, known_by: tuple[str, ...]) -> UserDependent:
+    async def _renew_webhook(self, dependent: Dependent, heir: str, known_by: tuple[str, ...]) -> UserDependent:
         async with self.replica.reader.single() as snapshot:
-            row = await webhook_queries.webhook_with_id(snapshot, one.id)
+            row = await webhook_queries.webhook_with_id(snapshot, dependent.id)
         if row is None:
             return {"problem": "it was removed just now"}
         return {"secret": await renew_webhook(self.credentials, row, heir, known_by)}
 
-    async def _renew_token(self, former: Row | None, heir: str, known_by: tuple[str, ...]) -> UserDependent:
-        if former is None:
+    async def _renew_token(self, old_token: Row | None, heir: str, known_by: tuple[str, ...]) -> UserDependent:
+        if old_token is None:
             return {"problem": "it was created during the transfer and has been revoked"}
         token_id, text = new_token()
-        kept = {key: former[key] for key in ("user", "project", "ends_at", "name")}
-        kept["scope"] = scope_in(former["scope"])
-        role = None if former["role"] is None else Role(former["role"])
+        unchanged = {key: old_token[key] for key in ("user", "project", "ends_at", "name")}
+        unchanged["scope"] = scope_in(old_token["scope"])
+        role = None if old_token["role"] is None else Role(old_token["role"])
         await self.replica.propose(
-            c.CreateToken(**kept, id=token_id, digest=digest_of_token(text), role=role, owner=heir, known_by=known_by)
+            c.CreateToken(
+                **unchanged, id=token_id, digest=digest_of_token(text), role=role, owner=heir, known_by=known_by
+            )
         )
         return {"secret": text}
 
 
-def _shown(one: Dependent) -> UserDependent:
-    return {"kind": one.kind, "project": one.project, "name": one.name, "is_transferable": one.is_transferable}
+def _view_of(dependent: Dependent) -> UserDependent:
+    return {
+        "kind": dependent.kind,
+        "project": dependent.project,
+        "name": dependent.name,
+        "is_transferable": dependent.is_transferable,
+    }

@@ -57,7 +57,7 @@ class AgentSession(Mutable, kw_only=False):
     invited: InvitedAgent | None = None  # None if the agent uses the cluster token
     answers: dict[str, asyncio.Future[wire.ImageIds]] = field(default_factory=dict)  # pending responses, by request id
     file_check: JobFileCheck | None = None  # set if the agent does not compare the files of matrix jobs itself
-    # Newly assigned attempts that have no files to omit. It only saves queries; see `SessionTraffic._with_omissions`.
+    # Newly assigned attempts that have no files to omit. It only saves queries; see `_EventAdapter._with_omissions`.
     without_files: set[str] = field(default_factory=set)
     pongs: int = 0  # the number of WebSocket pongs received
     pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # set when a pong arrives or the session closes
@@ -85,18 +85,15 @@ class AgentSession(Mutable, kw_only=False):
 class SessionTraffic:
     """Reads and writes the messages of one agent session. Reports and logs are acknowledged once they are durable.
 
-    The session of an older agent has a `file_check`, with which the master makes up for two limitations:
+    These loops run side by side:
 
-    - The agent cannot check whether the files that a task gets from several matrix jobs conflict. The master checks
-      such an assignment before sending it. The assignment waits in the `_deferred` queue, and later messages wait
-      behind it to keep their order. Only answers to the agent overtake it.
-    - The agent may omit some files, such as links. `_with_omissions` warns of that.
+    - `_read_socket` handles heartbeats, and queues the agent's reports and log frames.
+    - `_record_reports` proposes the events of each report as a Raft command, and answers the report.
+    - `_acknowledge_logs` answers each log frame once it is replicated.
+    - A `_MessageWriter` sends those answers, and all other messages in `session.outgoing`.
 
     `last_heard` receives the time of each agent's latest frame. `on_leaving` is called when the agent announces that it
     is leaving. `own_files` limits an agent that has a join token (`session.invited`) to the files of its own tasks.
-
-    `replica.command_version` is the newest protocol version that all masters support. Each `versions.…_SINCE` is the
-    version that introduced a feature.
     """
 
     def __init__(
@@ -119,21 +116,28 @@ class SessionTraffic:
         self._heartbeats = heartbeats
         self._on_leaving = on_leaving
         self._own_files = own_files
-        # When this queue is full, `_write` blocks, which also delays the answers to the agent.
-        self._deferred: asyncio.Queue[wire.ToAgent] = asyncio.Queue(session.outgoing.maxsize)
-        self._unsent = 0  # deferred messages, including the one that is being checked
+        self._writer = _MessageWriter(replica, socket, session)
+        self._event_adapter = _EventAdapter(replica, session, own_files)
         self._reports: asyncio.Queue[wire.EventReport] = asyncio.Queue(_INCOMING_MAX)
-        self._appends: asyncio.Queue[tuple[StreamKey, asyncio.Future[AppendResult]]] = asyncio.Queue(_INCOMING_MAX)
+        self._unacknowledged_logs: asyncio.Queue[tuple[StreamKey, asyncio.Future[AppendResult]]] = asyncio.Queue(
+            _INCOMING_MAX
+        )
 
     async def run(self) -> None:
         """Serve the session until the socket closes, an error occurs, or another session of the agent replaces it."""
         # The session ends as soon as any of these returns.
-        owned = [self._read(), self._write(), self._record(), self._acknowledge(), self._session.is_closing.wait()]
+        loops = [
+            self._read_socket(),
+            self._writer.write_outgoing(),
+            self._record_reports(),
+            self._acknowledge_logs(),
+            self._session.is_closing.wait(),
+        ]
         if self._session.file_check:
-            owned.append(self._write_deferred())
+            loops.append(self._writer.write_deferred())
         try:
             async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(coroutine) for coroutine in owned]
+                tasks = [group.create_task(coroutine) for coroutine in loops]
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                 for task in tasks:
                     task.cancel()
@@ -145,7 +149,7 @@ class SessionTraffic:
                     await self._socket.send_bytes(wire.pack_message(goodbye))
             await self._socket.close()
 
-    async def _read(self) -> None:
+    async def _read_socket(self) -> None:
         async for frame in self._socket:
             self._last_heard[self._session.agent_id] = time.monotonic()
             if frame.type is WSMsgType.PING:
@@ -159,7 +163,7 @@ class SessionTraffic:
                 break
             match wire.unpack_message(frame.data):
                 case wire.OutputFrame() | wire.OutputGap() as output:
-                    await self._append(output)
+                    await self._append_log(output)
                 case wire.EventReport() as report:
                     await self._reports.put(report)
                 case wire.AgentHeartbeat(number=number, clock_offset_ms=offset_ms, is_idle=is_idle):
@@ -169,7 +173,9 @@ class SessionTraffic:
                         # The agent reconnects and is registered with all its capabilities.
                         self._session.is_closing.set()
                     heard_at = wire.now_ms()
-                    answer = partial(self._answer, heard_at)  # `Heartbeats` calls it with the heartbeat's number
+                    answer = partial(
+                        self._answer_heartbeat, heard_at
+                    )  # `Heartbeats` calls it with the heartbeat's number
                     self._heartbeats.heard(self._session.agent_id, number, answer)
                 case wire.ImageIds() as ids:
                     self._session.take_answer(ids)
@@ -189,59 +195,15 @@ class SessionTraffic:
             return True
         return session.is_early and version >= versions.OFFERS_SINCE
 
-    async def _write(self) -> None:
-        """Send each outgoing message, or defer it if it needs a file check or must wait behind one.
-
-        Answers to the agent are never deferred, so that its lease is renewed during a slow check.
-        """
-        while True:
-            message = await self._session.outgoing.get()
-            needs_check = False
-            if self._session.file_check and isinstance(message, wire.Assign):
-                needs_check = any(one.job for one in message.files)  # files from matrix jobs may conflict
-                if not _has_files(message):  # `_with_omissions` will have nothing to report
-                    self._session.without_files.add(message.attempt_id)
-            is_answer = isinstance(message, wire.HeartbeatAck | wire.Reported | wire.OutputAck | wire.OutputRefused)
-            must_keep_order = self._unsent > 0 and not is_answer
-            if needs_check or must_keep_order:
-                self._unsent += 1
-                await self._deferred.put(message)
-            else:
-                await self._socket.send_bytes(wire.pack_message(message))
-
-    async def _write_deferred(self) -> None:
-        while True:
-            deferred = await self._deferred.get()
-            message = await self._with_files_checked(deferred)
-            if message is not None:
-                await self._socket.send_bytes(wire.pack_message(message))
-            self._unsent -= 1
-
-    async def _with_files_checked(self, message: wire.ToAgent) -> wire.ToAgent | None:
-        """Return the message to send to an older agent.
-
-        If an assignment's files conflict, end its attempt instead, and return None.
-        """
-        if not isinstance(message, wire.Assign) or self._session.file_check is None:
-            return message
-        if (result := await self._session.file_check.refusal_of(message.files)) is None:
-            # There is no conflict. Clear the fields that only the check needs: the matrix job that stored the files,
-            # and whether it has the same matrix values as the receiver (`is_counterpart`).
-            files = tuple(replace(one, job="", is_counterpart=False) for one in message.files)
-            return replace(message, files=files)
-        end = Finished(at=wire.now_ms(), attempt_id=message.attempt_id, fence=message.fence, result=result)
-        await self._replica.propose(RecordEvents(events=(end,)))
-        self._session.run_of.pop(message.attempt_id, None)
-        return None
-
-    async def _record(self) -> None:
+    async def _record_reports(self) -> None:
         """Propose the events of each report, and answer with the ids of the attempts whose events were refused."""
         while True:
             report = await self._reports.get()
             attempt_ids = dict.fromkeys(event.attempt_id for event in report.events)
             # An agent may report only on attempts that are assigned to it.
-            foreign_ids = [one for one in attempt_ids if not await self._is_own(one)]
-            events = await self._prepared([event for event in report.events if event.attempt_id not in foreign_ids])
+            foreign_ids = [attempt_id for attempt_id in attempt_ids if not await self._is_own(attempt_id)]
+            own_events = [event for event in report.events if event.attempt_id not in foreign_ids]
+            events = await self._event_adapter.adapt(own_events)
             refused = list(foreign_ids)
             digests: tuple[tuple[str, str, str], ...] = ()  # image digests; see `wire.Reported`
             if self._session.invited is not None and self._own_files is not None:
@@ -259,90 +221,26 @@ class SessionTraffic:
                 if isinstance(event, Finished):
                     self._session.run_of.pop(event.attempt_id, None)
 
-    async def _prepared(self, reported: list[AttemptEvent]) -> tuple[AttemptEvent, ...]:
-        """Adjust reported events before they are proposed: for returned tasks, older agents and older masters."""
-        events = [await self._checked_return(self._without_unsupported_results(one)) for one in reported]
-        events = [await self._with_omissions(one) for one in events]
-        if self._replica.command_version < versions.PHASES_SINCE:  # some master does not know these fields yet
-            events = [replace(one, phases=()) if isinstance(one, StepStarted | Finished) else one for one in events]
-            events = [replace(one, summary=None) if isinstance(one, Finished) else one for one in events]
-        return tuple(events)
-
-    async def _with_omissions(self, event: AttemptEvent) -> AttemptEvent:
-        """Adjust an event from an agent older than 0.6.0, which may omit some of a task's files, such as links.
-
-        If the agent may omit files, the attempt's `Accepted` event gets a note that tells the user. The attempt's
-        `Finished` event loses its field `observed`, so that no later run reuses the result.
-        """
-        check = self._session.file_check
-        access = self._own_files
-        if check is None or access is None or not isinstance(event, Accepted | Finished):
-            return event
-        # This is only a shortcut: the queries below would find nothing for such an attempt. The id is dropped at once,
-        # so that the set does not grow. The attempt's `Finished` event usually takes the next shortcut.
-        if event.attempt_id in self._session.without_files:
-            self._session.without_files.remove(event.attempt_id)
-            return event
-        if isinstance(event, Finished) and event.observed is None:  # the result is not reusable anyway
-            return event
-        try:
-            omissions = await check.omissions_of(await access.files_of(self._session.agent_id, event.attempt_id))
-        except (PistageError, ValueError):
-            omissions = ["would omit any links that point outside an artifact"]
-        if await access.has_reusable_artifacts(event.attempt_id):
-            omissions.append("may omit links from the task's artifacts, which are therefore not reused")
-        if not omissions:
-            return event
-        if isinstance(event, Finished):
-            return replace(event, observed=None)
-        note = f"the agent {self._session.name} is older than 0.6.0, so it {' and '.join(omissions)}"
-        return replace(event, notes=(*event.notes, note[: limits.REASON_CHARS_MAX]))
-
-    def _without_unsupported_results(self, event: AttemptEvent) -> AttemptEvent:
-        """Clear `provider_wait_ms` and `problem` of a `Finished` event while some master does not know them."""
-        if isinstance(event, Finished) and self._replica.command_version < versions.PROVIDER_WAITS_SINCE:
-            event = replace(event, provider_wait_ms=0)
-        if isinstance(event, Finished) and self._replica.command_version < versions.STORED_REMEDIES_SINCE:
-            event = replace(event, problem="")
-        return event
-
-    async def _checked_return(self, event: AttemptEvent) -> AttemptEvent:
-        """Decide whether to requeue a task that an agent has handed back instead of running it.
-
-        Returns `event` with `is_returned` set to that decision. Events that do not hand back a task need no
-        decision.
-
-        A task that the agent rejected is requeued only if another agent can run it. No task is requeued while some
-        master is too old to support requeuing.
-        """
-        if not (isinstance(event, Finished) and event.is_returned):
-            return event
-        is_returned = self._replica.command_version >= versions.RETURNS_SINCE
-        if is_returned and event.result.failure is FailureClass.REFUSED:
-            async with self._replica.reader.single() as snapshot:
-                is_returned = await placement_queries.fits_other_agent(snapshot, event.attempt_id)
-        return replace(event, is_returned=is_returned)
-
-    async def _append(self, frame: wire.OutputFrame | wire.OutputGap) -> None:
+    async def _append_log(self, frame: wire.OutputFrame | wire.OutputGap) -> None:
         key = (frame.attempt_id, frame.step, frame.stream)
         run_id = await self._live_run_of(frame.attempt_id)
         if run_id is None:
-            self._refuse(key, "this attempt has finished, or belongs to another agent", is_final=True)
+            self._refuse_log(key, "this attempt has finished, or belongs to another agent", is_final=True)
             return
         try:
             replicated = await self._replication.append(run_id, frame)
         except PistageError as error:
-            self._refuse(key, str(error), is_final=False)
+            self._refuse_log(key, str(error), is_final=False)
             return
-        await self._appends.put((key, replicated))
+        await self._unacknowledged_logs.put((key, replicated))
 
-    async def _acknowledge(self) -> None:
+    async def _acknowledge_logs(self) -> None:
         while True:
-            (attempt_id, step, stream), replicated = await self._appends.get()
+            (attempt_id, step, stream), replicated = await self._unacknowledged_logs.get()
             try:
                 appended = await replicated
             except PistageError as error:
-                self._refuse((attempt_id, step, stream), str(error), is_final=False)
+                self._refuse_log((attempt_id, step, stream), str(error), is_final=False)
                 continue
             self._send(
                 wire.OutputAck(
@@ -356,13 +254,13 @@ class SessionTraffic:
                 )
             )
 
-    def _refuse(self, key: StreamKey, reason: str, *, is_final: bool) -> None:
+    def _refuse_log(self, key: StreamKey, reason: str, *, is_final: bool) -> None:
         attempt_id, step, stream = key
         self._send(
             wire.OutputRefused(attempt_id=attempt_id, step=step, stream=stream, reason=reason, is_final=is_final)
         )
 
-    def _answer(self, heard_at: int, number: int) -> None:
+    def _answer_heartbeat(self, heard_at: int, number: int) -> None:
         if self._session.is_closing.is_set():
             return
         try:
@@ -397,6 +295,147 @@ class SessionTraffic:
     async def _load_run_id(self, attempt_id: str, *, is_live: bool = False) -> str | None:
         async with self._replica.reader.single() as snapshot:
             return await attempt_queries.run_of_attempt(snapshot, attempt_id, self._session.agent_id, is_live=is_live)
+
+
+class _MessageWriter:
+    """Sends the messages in `session.outgoing` to the agent.
+
+    An older agent cannot check whether the files that a task gets from several matrix jobs conflict. Its session has a
+    `file_check`, with which the master checks such an assignment before sending it. The assignment is deferred until
+    then, and so are later messages, to keep their order.
+    """
+
+    def __init__(self, replica: Replica, socket: web.WebSocketResponse, session: AgentSession) -> None:
+        self._replica = replica
+        self._socket = socket
+        self._session = session
+        # When this queue is full, `write_outgoing` blocks, which also delays the answers to the agent.
+        self._deferred: asyncio.Queue[wire.ToAgent] = asyncio.Queue(session.outgoing.maxsize)
+        self._deferred_count = 0  # includes the message that is being checked
+
+    async def write_outgoing(self) -> None:
+        """Send each outgoing message, or defer it if it needs a file check or must wait behind one.
+
+        Answers to the agent are never deferred, so that its lease is renewed during a slow check.
+        """
+        while True:
+            message = await self._session.outgoing.get()
+            needs_check = False
+            if self._session.file_check and isinstance(message, wire.Assign):
+                needs_check = any(source.job for source in message.files)  # files from matrix jobs may conflict
+                if not _has_files(message):  # `_EventAdapter` will have nothing to report
+                    self._session.without_files.add(message.attempt_id)
+            is_answer = isinstance(message, wire.HeartbeatAck | wire.Reported | wire.OutputAck | wire.OutputRefused)
+            must_keep_order = self._deferred_count > 0 and not is_answer
+            if needs_check or must_keep_order:
+                self._deferred_count += 1
+                await self._deferred.put(message)
+            else:
+                await self._socket.send_bytes(wire.pack_message(message))
+
+    async def write_deferred(self) -> None:
+        while True:
+            deferred = await self._deferred.get()
+            message = await self._with_files_checked(deferred)
+            if message is not None:
+                await self._socket.send_bytes(wire.pack_message(message))
+            self._deferred_count -= 1
+
+    async def _with_files_checked(self, message: wire.ToAgent) -> wire.ToAgent | None:
+        """Return the message to send to an older agent.
+
+        If an assignment's files conflict, end its attempt instead, and return None.
+        """
+        if not isinstance(message, wire.Assign) or self._session.file_check is None:
+            return message
+        if (result := await self._session.file_check.refusal_of(message.files)) is None:
+            # There is no conflict. Clear the fields that only the check needs: the matrix job that stored the files,
+            # and whether it has the same matrix values as the receiver (`is_counterpart`).
+            files = tuple(replace(source, job="", is_counterpart=False) for source in message.files)
+            return replace(message, files=files)
+        end = Finished(at=wire.now_ms(), attempt_id=message.attempt_id, fence=message.fence, result=result)
+        await self._replica.propose(RecordEvents(events=(end,)))
+        self._session.run_of.pop(message.attempt_id, None)
+        return None
+
+
+class _EventAdapter:
+    """Adjusts an agent's events before they are proposed: for older masters, returned tasks and older agents.
+
+    `replica.command_version` is the newest protocol version that all masters support. Each `versions.…_SINCE` is the
+    version that introduced a feature.
+    """
+
+    def __init__(self, replica: Replica, session: AgentSession, own_files: AgentFileAccess | None) -> None:
+        self._replica = replica
+        self._session = session
+        self._own_files = own_files
+
+    async def adapt(self, reported: list[AttemptEvent]) -> tuple[AttemptEvent, ...]:
+        """Return the events to propose in place of the `reported` ones."""
+        events = [await self._with_requeue_decision(self._without_unsupported_results(event)) for event in reported]
+        events = [await self._with_omissions(event) for event in events]
+        if self._replica.command_version < versions.PHASES_SINCE:  # some master does not know these fields yet
+            events = [
+                replace(event, phases=()) if isinstance(event, StepStarted | Finished) else event for event in events
+            ]
+            events = [replace(event, summary=None) if isinstance(event, Finished) else event for event in events]
+        return tuple(events)
+
+    def _without_unsupported_results(self, event: AttemptEvent) -> AttemptEvent:
+        """Clear `provider_wait_ms` and `problem` of a `Finished` event while some master does not know them."""
+        if isinstance(event, Finished) and self._replica.command_version < versions.PROVIDER_WAITS_SINCE:
+            event = replace(event, provider_wait_ms=0)
+        if isinstance(event, Finished) and self._replica.command_version < versions.STORED_REMEDIES_SINCE:
+            event = replace(event, problem="")
+        return event
+
+    async def _with_requeue_decision(self, event: AttemptEvent) -> AttemptEvent:
+        """Decide whether to requeue a task that an agent has handed back instead of running it.
+
+        Returns `event` with `is_returned` set to that decision. Events that do not hand back a task need no
+        decision.
+
+        A task that the agent rejected is requeued only if another agent can run it. No task is requeued while some
+        master is too old to support requeuing.
+        """
+        if not (isinstance(event, Finished) and event.is_returned):
+            return event
+        is_returned = self._replica.command_version >= versions.RETURNS_SINCE
+        if is_returned and event.result.failure is FailureClass.REFUSED:
+            async with self._replica.reader.single() as snapshot:
+                is_returned = await placement_queries.fits_other_agent(snapshot, event.attempt_id)
+        return replace(event, is_returned=is_returned)
+
+    async def _with_omissions(self, event: AttemptEvent) -> AttemptEvent:
+        """Adjust an event from an agent older than 0.6.0, which may omit some of a task's files, such as links.
+
+        If the agent may omit files, the attempt's `Accepted` event gets a note that tells the user. The attempt's
+        `Finished` event loses its field `observed`, so that no later run reuses the result.
+        """
+        check = self._session.file_check
+        access = self._own_files
+        if check is None or access is None or not isinstance(event, Accepted | Finished):
+            return event
+        # This is only a shortcut: the queries below would find nothing for such an attempt. The id is dropped at once,
+        # so that the set does not grow. The attempt's `Finished` event usually takes the next shortcut.
+        if event.attempt_id in self._session.without_files:
+            self._session.without_files.remove(event.attempt_id)
+            return event
+        if isinstance(event, Finished) and event.observed is None:  # the result is not reusable anyway
+            return event
+        try:
+            omissions = await check.omissions_of(await access.files_of(self._session.agent_id, event.attempt_id))
+        except (PistageError, ValueError):
+            omissions = ["would omit any links that point outside an artifact"]
+        if await access.has_reusable_artifacts(event.attempt_id):
+            omissions.append("may omit links from the task's artifacts, which are therefore not reused")
+        if not omissions:
+            return event
+        if isinstance(event, Finished):
+            return replace(event, observed=None)
+        note = f"the agent {self._session.name} is older than 0.6.0, so it {' and '.join(omissions)}"
+        return replace(event, notes=(*event.notes, note[: limits.REASON_CHARS_MAX]))
 
 
 def _has_files(assign: wire.Assign) -> bool:

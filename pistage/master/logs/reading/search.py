@@ -1,19 +1,17 @@
-"""Log search: finds the lines that match a pattern, searching chunks of the streams in parallel.
+"""Log search: finds the lines that match a pattern, with several threads.
 
-A stream is one step's stdout or stderr, and a `place` is a byte offset in its file. A search can cover several runs. A
-`source` is the position of a run in `StreamSelection.sources`, and a `Key` is a source together with a stream's key.
+A stream is one step's stdout or stderr, and a `place` is a byte offset in its file. A search can cover several runs,
+and a `source` is the position of a run among them. The caller supplies the logs as batches of pieces. A piece
+(`OutputPiece`) is either the data of one record of the log index, or a gap: output that was not stored.
 
-The data is divided into these units, from the smallest to the largest:
+The work is divided among three classes:
 
-1. A piece (`OutputPiece`) is the data of the record `number` of the log index. It has `kept` bytes. `skip` is 0 unless
-   the search began that many bytes into the record. A piece with `missing` is a gap: it marks output that was not
-   stored. Lines are numbered across all searched streams: `piece.lines` counts the newlines before the piece in all of
-   them, whereas `piece.record.lines` counts the newlines within its record.
-2. A chunk is up to 2 MiB of consecutive pieces of one stream. One thread searches it, without holding the GIL.
-3. A task is up to 8 MiB of chunks that are searched in parallel. It is unrelated to a pipeline's tasks.
-4. A batch is the pieces that the caller supplies at once. They all belong to one run.
+- `LineSearch` cuts each batch into rounds of up to 8 MiB, and yields the matches of each round in order.
+- `_Chunk` is up to 2 MiB of one stream within a round. One thread searches its complete lines, without the GIL.
+- `_LineJoiner` handles the lines that cross chunks. For the chunks "a⏎b⏎c" and "d⏎e", a thread searches only "b".
+  The joiner searches "a" and "cd", and keeps "e" as the stream's open line.
 
-Only the lines that span two chunks are reassembled on the event loop. Two limits apply to long lines:
+Two limits apply to long lines:
 
 - A matching line over `PART_BYTES` (64 KiB) is returned without its text, which the caller reads from the file.
 - A line over `_WHOLE_BYTES_MAX` (1 MiB) is searched in overlapping parts of that size. A match is missed if it is
@@ -47,14 +45,20 @@ from pistage.master.logs.run_index import FrameRecord, StreamKey
 from pistage.value import Frozen, Mutable, field
 
 _CHUNK_BYTES: Final = 2 * 1024 * 1024
-_AT_ONCE_BYTES: Final = 4 * _CHUNK_BYTES  # the size limit of a task
-_TASKS_AHEAD: Final = 2  # one task is searched while the previous task's results are sent
-_FOUND_AT_ONCE: Final = 1 << 16  # matching lines per task; a task with more is split
-_FOUND_IN_CHUNK_MIN: Final = 16  # a chunk may return this many matching lines, however many chunks its task has
+_AT_ONCE_BYTES: Final = 4 * _CHUNK_BYTES  # the size limit of a round
+_ROUNDS_AHEAD: Final = 2  # one round is searched while the previous round's results are sent
+_FOUND_AT_ONCE: Final = 1 << 16  # matching lines per round; a round with more is split
+_FOUND_IN_CHUNK_MIN: Final = 16  # a chunk may return this many matching lines, however many chunks its round has
 _WHOLE_BYTES_MAX: Final = 1024 * 1024  # longest line that is searched in one go
 _OVERLAP_BYTES: Final = 64 * 1024  # the overlap of the parts of a longer line
 _HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # memory for the unfinished lines of all streams
 T = TypeVar("T")
+
+#: A pair of a sort key and a matching line or gap. The key is (record number, rank within the record). A line's rank is
+#: the number of newlines before its own newline in that record.
+_OrderedLine = tuple[tuple[int, int], LineSpan | OutputPiece]
+_RANK_OF_GAP: Final = 0
+_RANK_OF_CUT_LINE: Final = -1  # the unfinished line that a gap cuts off comes before the gap
 
 
 class SearchPool:
@@ -89,6 +93,170 @@ class SearchPool:
         return asyncio.get_running_loop().run_in_executor(self._threads, work)
 
 
+class LineSearch:
+    """Searches logs for lines that match a pattern, starting at position `start`.
+
+    To use it, pass the batches of pieces from a `RecordWalk` to the method `found`, which yields the complete lines
+    that match. Afterwards, check any lines that still lack a newline with `matches`.
+
+    `start.record` is the number of the first record to read, and `start.line` is the number of the first line.
+
+    `before` is an optional line limit. If it is given, the search reads no piece that starts at or after that line,
+    and `found` yields the gaps as well as the matching lines.
+    """
+
+    def __init__(
+        self,
+        pattern: LinePattern,
+        searchers: SearchPool,
+        files: OutputFiles,
+        selection: StreamSelection,
+        start: OutputPosition,
+        *,
+        before: int | None = None,
+    ) -> None:
+        self._pattern = pattern
+        self._searchers = searchers
+        self._files = files
+        self._selection = selection
+        self._start = start
+        self._line_limit = before
+        self.is_at_limit = False  # the search stopped at `before`, and not at the end of the logs
+        self._joiner = _LineJoiner(pattern, searchers, files, selection)
+        self._round_bytes = _AT_ONCE_BYTES
+        self.number = start.line  # number of the next line to be completed
+
+    @property
+    def streams(self) -> Collection[Key]:
+        """Return the keys of the log streams, such as a step's stdout, that this search has encountered so far."""
+        return self._joiner.open_lines.keys()
+
+    def unfinished(self) -> dict[Key, LineSpan]:
+        """Return each log stream's last line, if that line has no newline yet.
+
+        These lines have no line numbers, and are returned whether or not they match the search pattern.
+        """
+        return {
+            (source, key): open_line.unterminated(source, number=0)
+            for (source, key), open_line in self._joiner.open_lines.items()
+            if open_line.length
+        }
+
+    async def matches(self, line: LineSpan) -> bool:
+        """Return whether a line matches the pattern, reading it from disk if necessary."""
+        if line.data is not None and line.length <= PART_BYTES:
+            return self._pattern.matches(line.data)
+        return await self._joiner.is_match(line.source, _OpenLine(line.place, line.record, line.length, held=None))
+
+    async def found(self, batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
+        """Yield lists of matching lines, in the order in which their newlines arrived."""
+        async for arrived in batches:
+            batch = arrived
+            if self._line_limit is not None:
+                batch = [piece for piece in arrived if piece.lines < self._line_limit]
+            self.is_at_limit = len(batch) < len(arrived)
+            if not batch:
+                return
+            async with aclosing(self._search_batch(batch)) as matches_by_round:
+                async for lines in matches_by_round:
+                    yield [line for _, line in sorted(lines, key=lambda ordered: ordered[0])]
+            self.number = self._line_number_after(batch[-1])
+            if self.is_at_limit:
+                return
+
+    def _line_number_after(self, piece: OutputPiece) -> int:
+        # `piece.lines` counts the newlines before the piece in all streams, and `record.lines` those within its record.
+        # A piece normally covers its whole record. If the search started inside the record, the piece lacks the
+        # newlines before that start, and `self._start.inner` is their number.
+        skipped_newlines = self._start.inner if piece.skip else 0
+        newlines_in_piece = piece.record.lines - skipped_newlines
+        return piece.lines + newlines_in_piece
+
+    async def _search_batch(self, batch: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
+        """Search a batch in consecutive rounds, and yield the matches of each.
+
+        A round that has too many matches is searched again in halves, and the next rounds are made smaller. After a
+        round that completes, the size grows again.
+        """
+        await self._joiner.add_new_streams(batch, self._start.record)
+        started: deque[_Round] = deque()
+        next_piece = 0  # the index of the first piece that is in no round yet
+        try:
+            while next_piece < len(batch) or started:
+                async with self._searchers.slot():
+                    while next_piece < len(batch) and len(started) < _ROUNDS_AHEAD:
+                        end = _end_of_round(batch, next_piece, self._round_bytes)
+                        started.append(self._start_round(batch[next_piece:end]))
+                        next_piece = end
+                    oldest = started[0]  # it stays in `started` until it is done, so that `finally` can cancel it
+                    has_all_matches = await oldest.has_all_matches()
+                if has_all_matches:
+                    yield await self._collect(oldest)
+                    self._round_bytes = min(_AT_ONCE_BYTES, 2 * self._round_bytes)
+                else:
+                    self._round_bytes = max(_AT_ONCE_BYTES // 64, self._round_bytes // 4)
+                    async with aclosing(self._search_halves(oldest.pieces)) as matches_by_round:
+                        async for lines in matches_by_round:
+                            yield lines
+                started.popleft()
+        finally:
+            for search_round in started:
+                search_round.cancel()
+
+    async def _search_halves(self, pieces: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
+        """Search pieces that have too many matches to return at once, by recursively splitting them in half.
+
+        A single piece cannot be split, so its search is resumed repeatedly instead.
+        """
+        if len(pieces) == 1:
+            search_round = self._start_round(pieces)
+            (search,) = search_round.searches  # a piece with matches is one chunk
+            resume_at = (await search.result).resume_at
+            yield await self._collect(search_round)
+            while resume_at is not None:
+                search_rest = partial(search.chunk.search, self._pattern, _FOUND_AT_ONCE, resume_at)
+                rest = await self._searchers.start(search_rest)
+                yield [(newline.order, line) for newline, line in rest.lines]
+                resume_at = rest.resume_at
+            return
+        middle = len(pieces) // 2
+        for half in (pieces[:middle], pieces[middle:]):
+            search_round = self._start_round(half)
+            if await search_round.has_all_matches():
+                yield await self._collect(search_round)
+                continue
+            async with aclosing(self._search_halves(half)) as matches_by_round:
+                async for lines in matches_by_round:
+                    yield lines
+
+    def _start_round(self, pieces: PieceBatch) -> _Round:
+        """Group `pieces` into chunks, and start searching all of them in parallel."""
+        directory = self._files.of(self._selection.sources[pieces[0].source])
+        chunks_and_gaps = _chunks_and_gaps(pieces, directory)
+        # The round's limit on matches is divided evenly among its chunks.
+        count_max = max(_FOUND_IN_CHUNK_MIN, _FOUND_AT_ONCE // max(1, len(chunks_and_gaps)))
+
+        def start_search(chunk: _Chunk) -> _ChunkSearch:
+            return _ChunkSearch(chunk, self._searchers.start(partial(chunk.search, self._pattern, count_max)))
+
+        return _Round(pieces, [start_search(item) if isinstance(item, _Chunk) else item for item in chunks_and_gaps])
+
+    async def _collect(self, search_round: _Round) -> list[_OrderedLine]:
+        """Wait for a round, and return the matching lines that end within it, in no particular order."""
+        matches: list[_OrderedLine] = []
+        for item in search_round.searches_and_gaps:
+            if isinstance(item, _ChunkSearch):
+                matches += await self._joiner.add_chunk(item.chunk, await item.result)
+            else:
+                matches += await self._joiner.add_gap(item)
+                if self._line_limit is not None:
+                    matches.append(((item.number, _RANK_OF_GAP), item))
+        return matches
+
+
+# --- searching chunks in parallel ---
+
+
 class _Chunk(Frozen, kw_only=False):
     """A contiguous range of one log stream that a single thread searches."""
 
@@ -113,18 +281,18 @@ class _Chunk(Frozen, kw_only=False):
         first_newline = data.find(b"\n")
         last_newline = data.rfind(b"\n")
         if first_newline < 0:  # no newline: the whole chunk is the middle of one line
-            return _ChunkMatches(first=None, before=data if len(data) <= _WHOLE_BYTES_MAX else None)
+            return _ChunkMatches(first_newline=None, head=data if len(data) <= _WHOLE_BYTES_MAX else None)
         lines_start = max(start, first_newline + 1)
         lines_end = last_newline + 1
         spans, stopped_at = pattern.lines_in(data, lines_start, lines_end, count_max)
         # Locate the chunk's first newline, followed by the newline that ends each matching line.
         newlines = self._newlines(data, [first_newline, *(end for _, end in spans)])
         found = _ChunkMatches(
-            first=next(newlines),
-            before=data[:first_newline] if first_newline <= _WHOLE_BYTES_MAX else None,
-            after=data[lines_end:] if len(data) - lines_end < _WHOLE_BYTES_MAX else None,
-            after_place=self.place + lines_end,
-            more=stopped_at if stopped_at < lines_end else None,
+            first_newline=next(newlines),
+            head=data[:first_newline] if first_newline <= _WHOLE_BYTES_MAX else None,
+            tail=data[lines_end:] if len(data) - lines_end < _WHOLE_BYTES_MAX else None,
+            tail_place=self.place + lines_end,
+            resume_at=stopped_at if stopped_at < lines_end else None,
         )
         for (begin, end), newline in zip(spans, newlines, strict=True):
             text = data[begin:end] if end - begin <= PART_BYTES else None
@@ -175,16 +343,78 @@ class _Newline(Frozen, kw_only=False):
 class _ChunkMatches(Mutable, kw_only=False):
     """The result of searching one chunk for matching lines.
 
-    A chunk may start and end in the middle of a line. The caller must join the fragments `before` and `after` with the
+    A chunk may start and end in the middle of a line. `_LineJoiner` joins the fragments `head` and `tail` with the
     adjacent chunks. A fragment that is too long to buffer is None.
     """
 
-    first: _Newline | None  # the chunk's first newline, if it has one
-    before: bytes | None  # the data before that newline, or all data if there is none
-    after: bytes | None = None  # the data after the last newline
-    after_place: int = 0  # where `after` starts
+    first_newline: _Newline | None
+    head: bytes | None  # the data before that newline, or all data if there is none
+    tail: bytes | None = None  # the data after the last newline
+    tail_place: int = 0  # where `tail` starts
     lines: list[tuple[_Newline, LineSpan]] = field(default_factory=list)  # the matches between the two fragments
-    more: int | None = None  # the offset at which to continue, if the search stopped at its limit on matches
+    resume_at: int | None = None  # the offset in the chunk, if the search stopped at its limit on matches
+
+
+class _ChunkSearch(Frozen, kw_only=False):
+    """A chunk that has been handed to a thread."""
+
+    chunk: _Chunk
+    result: asyncio.Future[_ChunkMatches]
+
+
+class _Round(Frozen, kw_only=False):
+    """Consecutive pieces of a batch whose chunks are being searched in parallel."""
+
+    pieces: PieceBatch
+    searches_and_gaps: list[_ChunkSearch | OutputPiece]  # those of one stream are in their original order
+
+    @property
+    def searches(self) -> list[_ChunkSearch]:
+        return [item for item in self.searches_and_gaps if isinstance(item, _ChunkSearch)]
+
+    async def has_all_matches(self) -> bool:
+        """Wait for all chunks, and return whether no search stopped at its limit on matches."""
+        results = [await search.result for search in self.searches]
+        return all(result.resume_at is None for result in results)
+
+    def cancel(self) -> None:
+        """Cancel the searches that have not started."""
+        for search in self.searches:
+            search.result.cancel()
+
+
+def _end_of_round(batch: PieceBatch, start: int, bytes_max: int) -> int:
+    """Return the index after the pieces from `start` on that fit in `bytes_max`. At least one piece is taken."""
+    end = start
+    size = 0
+    while end < len(batch):
+        size += batch[end].kept
+        if size > bytes_max:
+            break
+        end += 1
+    return max(end, start + 1)
+
+
+def _chunks_and_gaps(pieces: PieceBatch, directory: Path) -> list[_Chunk | OutputPiece]:
+    """Group the pieces of each stream into chunks. A chunk ends at a gap, or when the next piece would not fit."""
+    items: list[_Chunk | OutputPiece] = []
+    unfinished_chunks: dict[StreamKey, list[OutputPiece]] = {}
+    for piece in pieces:
+        is_gap = piece.missing is not None
+        chunk_pieces = unfinished_chunks.setdefault(piece.record.key, [])
+        size = piece.place - chunk_pieces[0].place if chunk_pieces else 0
+        if chunk_pieces and (is_gap or size + piece.kept > _CHUNK_BYTES):
+            items.append(_Chunk(directory, chunk_pieces))
+            chunk_pieces = unfinished_chunks[piece.record.key] = []
+        if is_gap:
+            items.append(piece)
+        elif piece.kept:  # its size in bytes
+            chunk_pieces.append(piece)
+    items += [_Chunk(directory, chunk_pieces) for chunk_pieces in unfinished_chunks.values() if chunk_pieces]
+    return items
+
+
+# --- lines that cross chunks ---
 
 
 class _OpenLine(Mutable, kw_only=False):
@@ -207,237 +437,78 @@ class _OpenLine(Mutable, kw_only=False):
         return LineSpan(number, source, self.record, self.place, self.length, data=None, is_open=True)
 
 
-#: A pair of a sort key and a matching line or gap. The key is (record number, rank within the record). A line's rank is
-#: the number of newlines before its own newline in that record.
-_OrderedLine = tuple[tuple[int, int], LineSpan | OutputPiece]
-_RANK_OF_GAP: Final = 0
-_RANK_OF_CUT_LINE: Final = -1  # the unfinished line that a gap cuts off comes before the gap
-
-
-class LineSearch:
-    """Searches logs for lines that match a pattern, starting at position `start`.
-
-    To use it, pass the batches of pieces from a `RecordWalk` to the method `found`, which yields the complete lines
-    that match. Afterwards, check any lines that still lack a newline with `matches`.
-
-    `start.record` is the number of the first record to read, and `start.line` is the number of the first line.
-
-    `before` is an optional line limit. If it is given, the search reads no piece that starts at or after that line,
-    and `found` yields the gaps as well as the matching lines.
-    """
+class _LineJoiner:
+    """Reassembles and searches the lines that cross chunks. Add each stream's chunks and gaps in their order."""
 
     def __init__(
-        self,
-        pattern: LinePattern,
-        searchers: SearchPool,
-        files: OutputFiles,
-        selection: StreamSelection,
-        start: OutputPosition,
-        *,
-        before: int | None = None,
+        self, pattern: LinePattern, searchers: SearchPool, files: OutputFiles, selection: StreamSelection
     ) -> None:
         self._pattern = pattern
         self._searchers = searchers
         self._files = files
         self._selection = selection
-        self._start = start
-        self._line_limit = before
-        self.is_at_limit = False  # the search stopped at `before`, and not at the end of the logs
-        self._open_lines: dict[Key, _OpenLine] = {}
-        self._held_bytes = 0
-        self._task_bytes = _AT_ONCE_BYTES
-        self.number = start.line  # number of the next line to be completed
+        self.open_lines: dict[Key, _OpenLine] = {}  # by source and stream
+        self._held_bytes = 0  # buffered in all open lines together
 
-    @property
-    def streams(self) -> Collection[Key]:
-        """Return the keys of the log streams, such as a step's stdout, that this search has encountered so far."""
-        return self._open_lines.keys()
+    async def add_new_streams(self, batch: PieceBatch, first_record: int) -> None:
+        """Create the open line of each stream that first appears in `batch`.
 
-    def unfinished(self) -> dict[Key, LineSpan]:
-        """Return each log stream's last line, if that line has no newline yet.
-
-        These lines have no line numbers, and are returned whether or not they match the search pattern.
+        The search starts at the record number `first_record`, which may be in the middle of a line.
         """
-        return {
-            (source, key): open_line.unterminated(source, number=0)
-            for (source, key), open_line in self._open_lines.items()
-            if open_line.length
-        }
-
-    async def matches(self, line: LineSpan) -> bool:
-        """Return whether a line matches the pattern, reading it from disk if necessary."""
-        if line.data is not None and line.length <= PART_BYTES:
-            return self._pattern.matches(line.data)
-        return await self._is_match(line.source, _OpenLine(line.place, line.record, line.length, held=None))
-
-    async def found(self, batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
-        """Yield lists of matching lines, in the order in which their newlines arrived."""
-        async for arrived in batches:
-            batch = arrived
-            if self._line_limit is not None:
-                batch = [piece for piece in arrived if piece.lines < self._line_limit]
-            self.is_at_limit = len(batch) < len(arrived)
-            if not batch:
-                return
-            async with aclosing(self._found_in(batch)) as matches_by_task:
-                async for lines in matches_by_task:
-                    yield [line for _, line in sorted(lines, key=lambda ordered: ordered[0])]
-            self.number = self._line_number_after(batch[-1])
-            if self.is_at_limit:
-                return
-
-    def _line_number_after(self, piece: OutputPiece) -> int:
-        # A piece normally covers its whole record. If the search started inside the record, the piece lacks the
-        # newlines before that start, and `self._start.inner` is their number.
-        skipped_newlines = self._start.inner if piece.skip else 0
-        newlines_in_piece = piece.record.lines - skipped_newlines
-        return piece.lines + newlines_in_piece
-
-    # --- batches ------------------------------------------------------------------------------------------------
-
-    async def _found_in(self, batch: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
-        """Search a batch in consecutive tasks, and yield the matches of each.
-
-        A task that has too many matches is searched again in halves, and the next tasks are made smaller. After a task
-        that completes, the size grows again.
-        """
-        await self._find_line_starts(batch)
-        ahead: deque[_SearchTask] = deque()
-        next_piece = 0  # the index of the first piece that is in no task yet
-        try:
-            while next_piece < len(batch) or ahead:
-                async with self._searchers.slot():
-                    while next_piece < len(batch) and len(ahead) < _TASKS_AHEAD:
-                        end = _end_of(batch, next_piece, self._task_bytes)
-                        ahead.append(self._start_task(batch[next_piece:end]))
-                        next_piece = end
-                    oldest = ahead[0]  # it stays in `ahead` until it is done, so that `finally` can cancel it
-                    has_all_matches = await oldest.is_whole()
-                if has_all_matches:
-                    yield await self._collect(oldest)
-                    self._grow_tasks()
-                else:
-                    self._shrink_tasks()
-                    async with aclosing(self._search_halves(oldest.pieces)) as matches_by_task:
-                        async for lines in matches_by_task:
-                            yield lines
-                ahead.popleft()
-        finally:
-            for task in ahead:
-                task.cancel()
-
-    def _grow_tasks(self) -> None:
-        self._task_bytes = min(_AT_ONCE_BYTES, 2 * self._task_bytes)
-
-    def _shrink_tasks(self) -> None:
-        task_bytes_min = _AT_ONCE_BYTES // 64
-        self._task_bytes = max(task_bytes_min, self._task_bytes // 4)
-
-    async def _search_halves(self, pieces: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
-        """Search pieces that have too many matches to return at once, by recursively splitting them in half.
-
-        A single piece cannot be split, so its search is resumed repeatedly instead.
-        """
-        if len(pieces) == 1:
-            task = self._start_task(pieces)
-            resume_at = None if await task.is_whole() else await task.more()
-            yield await self._collect(task)
-            while resume_at is not None:
-                chunk, offset = resume_at
-                rest = await self._searchers.start(partial(chunk.search, self._pattern, _FOUND_AT_ONCE, offset))
-                yield [(newline.order, line) for newline, line in rest.lines]
-                resume_at = None if rest.more is None else (chunk, rest.more)
-            return
-        middle = len(pieces) // 2
-        for half in (pieces[:middle], pieces[middle:]):
-            task = self._start_task(half)
-            if await task.is_whole():
-                yield await self._collect(task)
-                continue
-            async with aclosing(self._search_halves(half)) as matches_by_task:
-                async for lines in matches_by_task:
-                    yield lines
-
-    def _start_task(self, pieces: PieceBatch) -> _SearchTask:
-        task = _SearchTask(pieces, self._files.of(self._selection.sources[pieces[0].source]))
-        # The task's limit on matches is divided evenly among its chunks.
-        count_max = max(_FOUND_IN_CHUNK_MIN, _FOUND_AT_ONCE // max(1, len(task.steps)))
-        task.start(lambda chunk: self._searchers.start(partial(chunk.search, self._pattern, count_max)))
-        return task
-
-    async def _collect(self, task: _SearchTask) -> list[_OrderedLine]:
-        """Wait for a task, and return the matching lines that end within it, in no particular order."""
-        matches: list[_OrderedLine] = []
-        for chunk_or_gap, search in task.steps:
-            if search is None:
-                assert isinstance(chunk_or_gap, OutputPiece), "only gaps are not searched"
-                gap = chunk_or_gap
-                matches += await self._end_at_gap(gap)
-                if self._line_limit is not None:
-                    matches.append(((gap.number, _RANK_OF_GAP), gap))
-            else:
-                assert isinstance(chunk_or_gap, _Chunk)
-                matches += await self._join_lines(chunk_or_gap, await search)
-        return matches
-
-    # --- lines that cross chunks --------------------------------------------------------------------------------
-
-    async def _find_line_starts(self, batch: PieceBatch) -> None:
-        """Find where the current line starts in each stream, since a search may start in the middle of a line."""
         first_pieces: dict[Key, OutputPiece] = {}
         for piece in batch:
             first_pieces.setdefault((piece.source, piece.record.key), piece)
-        new_streams = {key: piece for key, piece in first_pieces.items() if key not in self._open_lines}
+        new_streams = {key: piece for key, piece in first_pieces.items() if key not in self.open_lines}
         # The line may have begun in an earlier record, so look up its start in the log index. In two cases, the piece's
         # own start is used instead: it is the start of the file, or the search was asked to begin there (`skip`).
         keys = [stream for (_, stream), piece in new_streams.items() if piece.place and not piece.skip]
         source = batch[0].source
         directory = self._files.of(self._selection.sources[source])
-        line_starts = await self._files.do(lambda: line_starts_of(directory, keys, self._start.record)) if keys else {}
+        line_starts = await self._files.do(lambda: line_starts_of(directory, keys, first_record)) if keys else {}
         for key, piece in new_streams.items():
             _, stream = key
             line_start = line_starts.get(stream)
             if line_start is None:
-                self._open_lines[key] = _OpenLine(piece.place, piece.record)
+                self.open_lines[key] = _OpenLine(piece.place, piece.record)
             else:
                 # The line's beginning was not read, so it is not buffered.
-                self._open_lines[key] = _OpenLine(
+                self.open_lines[key] = _OpenLine(
                     place=line_start.place, record=line_start.last, length=line_start.length, held=None
                 )
 
-    async def _join_lines(self, chunk: _Chunk, found: _ChunkMatches) -> list[_OrderedLine]:
+    async def add_chunk(self, chunk: _Chunk, found: _ChunkMatches) -> list[_OrderedLine]:
         """Return a chunk's matches, including the line that began in an earlier chunk and ends in this one.
 
         The data after the chunk's last newline becomes the stream's new open line.
         """
         source = chunk.pieces[0].source
         key = chunk.pieces[0].record.key
-        open_line = self._open_lines[source, key]
-        if found.first is None:  # the chunk has no newline, so all of it continues the open line
-            self._extend(open_line, chunk.pieces[-1].record, chunk.size, found.before)
-            await self._search_ahead(source, open_line)
+        open_line = self.open_lines[source, key]
+        if found.first_newline is None:  # the chunk has no newline, so all of it continues the open line
+            self._extend(open_line, chunk.pieces[-1].record, chunk.size, found.head)
+            await self._search_full_parts(source, open_line)
             return []
-        newline = found.first
-        self._extend(open_line, newline.piece.record, newline.place - chunk.place, found.before)
+        newline = found.first_newline
+        self._extend(open_line, newline.piece.record, newline.place - chunk.place, found.head)
         matches: list[_OrderedLine] = [(line_newline.order, line) for line_newline, line in found.lines]
-        if await self._is_match(source, open_line):
+        if await self.is_match(source, open_line):
             data = b"".join(open_line.held) if open_line.held is not None and open_line.length <= PART_BYTES else None
             matches.append((newline.order, newline.line(open_line.place, open_line.length, data)))
         self._held_bytes -= open_line.held_bytes
-        next_line = _OpenLine(found.after_place, chunk.pieces[-1].record)
-        self._open_lines[source, key] = next_line
-        length = chunk.place + chunk.size - found.after_place
+        next_line = _OpenLine(found.tail_place, chunk.pieces[-1].record)
+        self.open_lines[source, key] = next_line
+        length = chunk.place + chunk.size - found.tail_place
         if length > 0:
-            self._extend(next_line, chunk.pieces[-1].record, length, found.after)
-            await self._search_ahead(source, next_line)
+            self._extend(next_line, chunk.pieces[-1].record, length, found.tail)
+            await self._search_full_parts(source, next_line)
         return matches
 
-    async def _end_at_gap(self, gap: OutputPiece) -> list[_OrderedLine]:
+    async def add_gap(self, gap: OutputPiece) -> list[_OrderedLine]:
         """End the stream's open line at a gap, and return that line if it matches."""
-        open_line = self._open_lines[gap.source, gap.record.key]
+        open_line = self.open_lines[gap.source, gap.record.key]
         self._held_bytes -= open_line.held_bytes
-        self._open_lines[gap.source, gap.record.key] = _OpenLine(gap.record.place, gap.record)
-        if not open_line.length or not await self._is_match(gap.source, open_line):
+        self.open_lines[gap.source, gap.record.key] = _OpenLine(gap.record.place, gap.record)
+        if not open_line.length or not await self.is_match(gap.source, open_line):
             return []
         line = open_line.unterminated(gap.source, number=gap.lines)
         return [((gap.number, _RANK_OF_CUT_LINE), line)]
@@ -457,7 +528,7 @@ class LineSearch:
             open_line.held_bytes += size
             open_line.held.append(data)
 
-    async def _is_match(self, source: int, open_line: _OpenLine) -> bool:
+    async def is_match(self, source: int, open_line: _OpenLine) -> bool:
         """Return whether a completed line matches the pattern."""
         if open_line.length > _WHOLE_BYTES_MAX:
             return await self._is_match_in_parts(source, open_line)
@@ -467,13 +538,13 @@ class LineSearch:
 
     async def _is_match_in_parts(self, source: int, open_line: _OpenLine) -> bool:
         """Search the rest of a completed line that is too long to search in one go, and return whether it matches."""
-        await self._search_ahead(source, open_line)
+        await self._search_full_parts(source, open_line)
         if not open_line.is_match:
             search_last_part = partial(self._matches_part, source, open_line, open_line.length, is_last=True)
             open_line.is_match = await self._searchers.start(search_last_part)
         return open_line.is_match
 
-    async def _search_ahead(self, source: int, open_line: _OpenLine) -> None:
+    async def _search_full_parts(self, source: int, open_line: _OpenLine) -> None:
         """Search what has arrived of a very long line, part by part, until one matches or only the last part is left.
 
         The progress and the result are stored in `open_line`. For a short line, this does nothing.
@@ -498,74 +569,3 @@ class LineSearch:
     def _read(self, source: int, open_line: _OpenLine, start: int, end: int) -> bytes:
         directory = self._files.of(self._selection.sources[source])
         return read_whole(directory, open_line.record.key, open_line.place + start, end - start)
-
-
-class _SearchTask:
-    """Consecutive pieces of a batch that several threads search for a pattern in parallel.
-
-    The pieces are grouped into chunks, and one thread searches each. `steps` lists the chunks and the gaps, in their
-    original order within each log stream. After `start`, an item is either (chunk, future of its search) or
-    (gap, None). Before `start`, the chunks have no futures either. These items are unrelated to a pipeline's steps.
-    """
-
-    def __init__(self, pieces: PieceBatch, directory: Path) -> None:
-        self.pieces = pieces
-        self.steps: list[tuple[_Chunk | OutputPiece, asyncio.Future[_ChunkMatches] | None]] = []
-        self._directory = directory
-        # The pieces of each stream's unfinished chunk. A chunk ends at a gap, or when the next piece would not fit.
-        by_stream: dict[StreamKey, list[OutputPiece]] = {}
-        for piece in pieces:
-            chunk_pieces = by_stream.setdefault(piece.record.key, [])
-            size = piece.place - chunk_pieces[0].place if chunk_pieces else 0
-            if piece.missing is not None or size + piece.kept > _CHUNK_BYTES:
-                self._add(chunk_pieces)
-                chunk_pieces = []
-                by_stream[piece.record.key] = chunk_pieces
-            if piece.missing is not None:
-                self.steps.append((piece, None))
-            elif piece.kept:
-                chunk_pieces.append(piece)
-        for chunk_pieces in by_stream.values():
-            self._add(chunk_pieces)
-
-    def _add(self, pieces: list[OutputPiece]) -> None:
-        if pieces:
-            self.steps.append((_Chunk(self._directory, pieces), None))
-
-    def start(self, search: Callable[[_Chunk], asyncio.Future[_ChunkMatches]]) -> None:
-        """Start searching all chunks in parallel, by calling `search` for each."""
-        self.steps = [(step, search(step) if isinstance(step, _Chunk) else None) for step, _ in self.steps]
-
-    async def is_whole(self) -> bool:
-        """Wait for all chunks, and return whether all matches were found: no search stopped at its limit on matches."""
-        results = [await future for _, future in self.steps if future is not None]
-        return all(result.more is None for result in results)
-
-    async def more(self) -> tuple[_Chunk, int]:
-        """Return the chunk and the offset in it at which to resume the search.
-
-        Call this method only if the task has a single chunk, and `is_whole` has returned False.
-        """
-        ((chunk, found),) = self.steps
-        assert isinstance(chunk, _Chunk) and found is not None, "it has more"
-        more = (await found).more
-        assert more is not None, "it has more"
-        return chunk, more
-
-    def cancel(self) -> None:
-        """Cancel the searches that have not started."""
-        for _, future in self.steps:
-            if future is not None:
-                future.cancel()
-
-
-def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
-    """Return the index after the pieces from `start` on that fit in `bytes_max`. At least one piece is taken."""
-    end = start
-    size = 0
-    while end < len(batch):
-        size += batch[end].kept
-        if size > bytes_max:
-            break
-        end += 1
-    return max(end, start + 1)

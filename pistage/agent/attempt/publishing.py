@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from pistage.agent.attempt.builds import resolve_push
@@ -53,47 +53,39 @@ class AttemptPublisher(Frozen, kw_only=False):
             if not self.assign.is_trusted:
                 raise refused("an untrusted run cannot publish: add a condition such as `when: .git.event == 'push'`")
             _check_names(image, options)
-            digest = await self._copy(image, digest, options, say)
+            digest = await _ImageCopy(self, image, options).run(digest, say)
             image = f"{repository}@{digest}" if repository else ""  # empty if every tag contains a secret
         await say("\n".join(filter(None, (f"image: {image or digest}", note))))
         return {"image": image.encode(), "digest": digest.encode()}
 
-    async def _copy(self, image: str, digest: str, options: BuildOptions, say: Callable[[str], Awaitable[None]]) -> str:
-        """Copy `image` to all of `options.tags`, and return its digest. Pass "" as `digest` if only a tag is known.
 
-        The source is the first of these: a destination repository that already has the digest, the blobs of an
-        unpushed build, or the image's own repository.
-        """
-        client = RegistryClient(self.settings.registry_mirrors if self.settings else None)
-        logins = AttemptLogins(self.assign, self.fetch_login)
-        auth = None
-        operation = ""  # what is in progress, for the error message
-        tags = [parse_reference(one) for one in options.tags]
-        repositories = list({(tag.registry, tag.repository): tag for tag in tags}.values())  # one tag of each
-        source: ScopedBlobs | ImageRepository | None = None
+class _ImageCopy:
+    """One copy of `image` to all of `options.tags`."""
 
-        def destination(tag: ImageReference) -> ImageRepository:
-            """Return the repository of `tag`, and make the next error message name that tag."""
-            nonlocal operation
-            operation = f"publish {tag}"
-            return client.destination(tag, options.logins.get(tag.registry))
+    def __init__(self, publisher: AttemptPublisher, image: str, options: BuildOptions) -> None:
+        self._image = image
+        self._options = options
+        self._fetch_built = publisher.fetch_built
+        self._client = RegistryClient(publisher.settings.registry_mirrors if publisher.settings else None)
+        self._logins = AttemptLogins(publisher.assign, publisher.fetch_login)
+        self._tags = [parse_reference(tag) for tag in options.tags]
+        self._one_tag_per_repository = list({(tag.registry, tag.repository): tag for tag in self._tags}.values())
+        # An error message names the operation that is in progress, and must not show the password of this login.
+        self._operation = ""
+        self._pull_login: RegistryAuth | None = None
 
+    async def run(self, digest: str, say: Callable[[str], Awaitable[None]]) -> str:
+        """Copy the image, and return its digest. Pass "" as `digest` if only a tag is known."""
         try:
-            if digest:  # a rollback must work even if the original has expired
-                source = await _first_with_image(repositories, digest, destination)
-            operation = f"read {image}"
-            if source is None and built_digest(image):
-                assert self.fetch_built is not None, "an agent always has image files"
-                source = await self.fetch_built(image)
-            elif source is None:
-                auth = await logins.login_for(image, None)
-                source, digest = await _open(client, image, auth, options)
+            source, digest = await self._find_source(digest)
             # Push the image without tags first, so that no tag moves unless every repository has accepted the image.
             # The first repository is left out here, because the first tagged push below goes to that repository.
-            for target in repositories[1:]:
-                await destination(target).push(source, digest)
-            for tag in tags:
-                await destination(tag).push(source, digest, [tag.tag])
+            for tag in self._one_tag_per_repository[1:]:
+                self._operation = f"publish {tag}"
+                await self._destination(tag).push(source, digest)
+            for tag in self._tags:
+                self._operation = f"publish {tag}"
+                await self._destination(tag).push(source, digest, [tag.tag])
                 await say(f"published {tag}")
         except ExecutionError as error:
             # Nothing has been published, so report the failure class `pull` instead of `lost`. A deployment that ends
@@ -101,15 +93,41 @@ class AttemptPublisher(Frozen, kw_only=False):
             is_lost = error.failure is FailureClass.LOST
             raise ExecutionError(FailureClass.PULL if is_lost else error.failure, error.reason) from None
         except (RegistryError, OSError) as error:
-            reason = f"cannot {operation}: {error}"
-            if logins.refusal:
-                reason += f"; the stored login was not used: {logins.refusal}"
-            for login in (auth, *options.logins.values()):
-                reason = mask_password(reason, login)
-            raise ExecutionError(_failure_class_of(error), truncate_end(reason, 900)) from None
+            raise ExecutionError(_failure_class_of(error), self._reason_of(error)) from None
         finally:
-            await client.close()
+            await self._client.close()
         return digest
+
+    async def _find_source(self, digest: str) -> tuple[ScopedBlobs | ImageRepository, str]:
+        """Return where to read the image from, and its digest.
+
+        The source is the first of these: a destination repository that already has the digest, the blobs of an
+        unpushed build, or the image's own repository.
+        """
+        if digest:  # a rollback must work even if the original has expired
+            for tag in self._one_tag_per_repository:
+                self._operation = f"publish {tag}"
+                destination = self._destination(tag)
+                if await _has_image(destination, digest):
+                    return destination, digest
+        self._operation = f"read {self._image}"
+        if built_digest(self._image):
+            assert self._fetch_built is not None, "an agent always has image files"
+            return await self._fetch_built(self._image), digest
+        self._pull_login = await self._logins.login_for(self._image, None)
+        return await _open_source(self._client, self._image, self._pull_login, self._options)
+
+    def _destination(self, tag: ImageReference) -> ImageRepository:
+        return self._client.destination(tag, self._options.logins.get(tag.registry))
+
+    def _reason_of(self, error: RegistryError | OSError) -> str:
+        """Describe a failure of the current operation, without passwords."""
+        reason = f"cannot {self._operation}: {error}"
+        if self._logins.refusal:
+            reason += f"; the stored login was not used: {self._logins.refusal}"
+        for login in (self._pull_login, *self._options.logins.values()):
+            reason = mask_password(reason, login)
+        return truncate_end(reason, 900)
 
 
 def _check_names(image: str, options: BuildOptions) -> None:
@@ -127,17 +145,6 @@ def _failure_class_of(error: RegistryError | OSError) -> FailureClass:
     return FailureClass.FAILURE if is_final else FailureClass.PULL
 
 
-async def _first_with_image(
-    tags: Sequence[ImageReference], digest: str, repository_of: Callable[[ImageReference], ImageRepository]
-) -> ImageRepository | None:
-    """Return the first repository of `tags` that already has the image `digest`, if any."""
-    for tag in tags:
-        repository = repository_of(tag)
-        if await _has_image(repository, digest):
-            return repository
-    return None
-
-
 async def _has_image(repository: ImageRepository, digest: str) -> bool:
     """Return whether a repository has an image's manifest, and also the manifest of each of the image's platforms.
 
@@ -152,7 +159,7 @@ async def _has_image(repository: ImageRepository, digest: str) -> bool:
     return all([await with_retries(partial(repository.has_manifest, one, one)) for one in parts])
 
 
-async def _open(
+async def _open_source(
     client: RegistryClient, image: str, auth: RegistryAuth | None, options: BuildOptions
 ) -> tuple[ImageRepository, str]:
     """Return the repository and digest of an image.

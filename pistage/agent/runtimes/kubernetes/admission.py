@@ -25,7 +25,7 @@ from pistage.config.services import AgentConfig
 from pistage.value import Frozen, field, replace
 from pistage.wire import Assign
 
-_KEEP_S: Final = 30.0
+_RULES_TTL_S: Final = 30.0
 
 
 class _NamespaceRules(Frozen):
@@ -49,9 +49,7 @@ class PodAdmission:
     def __init__(self, api: KubernetesApi, settings: AgentConfig) -> None:
         self._api = api
         self._settings = settings
-        self._known: dict[str, tuple[float, _NamespaceRules]] = {}  # template -> (expiry time, rules)
-        self._learning = asyncio.Lock()
-        self._gone: KubernetesGoneError | None = None  # the last failure to reach the API server for the rules
+        self._cache = _RulesCache()
 
     async def create(
         self,
@@ -68,35 +66,35 @@ class PodAdmission:
         run.
         """
         secrets = [{"name": name} for name in logins]
-        learn = partial(self._learn, assign, template, owner, secrets)
-        rules = await self._recent_rules(template, learn)
-        has_relearned = False
+        fetch_rules = partial(self._fetch_rules, assign, template, owner, secrets)
+        rules = await self._cache.get_or_fetch(template, fetch_rules)
+        has_refetched = False
         while True:
-            pod = self._pod(assign, template, owner, rules)
+            pod = self._build_pod(assign, template, owner, rules)
             try:
                 if secrets:
                     pod["spec"]["imagePullSecrets"] = await self._other_pull_secrets(pod) + secrets
-                made = await self._api.create("pods", pod, is_dry=is_dry)
+                created = await self._api.create("pods", pod, is_dry=is_dry)
             except KubernetesError as error:
                 if error.is_passing:
                     raise
-                # The rules may be outdated. Learn them again, once, and retry if they have changed.
-                if not has_relearned and (current_rules := await learn()) != rules:
+                # The rules may be outdated. Fetch them again, once, and retry if they have changed.
+                if not has_refetched and (current_rules := await fetch_rules()) != rules:
                     rules = current_rules
-                    has_relearned = True
+                    has_refetched = True
                     self.forget()
                     continue
-                raise _explained(error, rules, has_engine=assign.task.needs_engine) from None
+                raise _with_hints(error, rules, has_engine=assign.task.needs_engine) from None
             else:
                 # The dry run without ids was rejected, but this pod with ids was accepted. The rejection therefore
                 # comes from the namespace, not from this task, and the rules can be cached after all.
                 if rules.refusal:
-                    self._keep(template, rules)
-                return made
+                    self._cache.put(template, rules)
+                return created
 
     def forget(self) -> None:
         """Discard the namespace's cached admission rules, so that the rules are fetched again for the next pod."""
-        self._known.clear()
+        self._cache.clear()
 
     async def _other_pull_secrets(self, pod: Manifest) -> list[Manifest]:
         """Return the image pull secrets that Kubernetes would add to `pod`, as found by a dry run.
@@ -111,37 +109,7 @@ class PodAdmission:
                 raise
         return pod["spec"].get("imagePullSecrets") or []
 
-    async def _recent_rules(
-        self, template: Manifest, learn: Callable[[], Awaitable[_NamespaceRules]]
-    ) -> _NamespaceRules:
-        key = json.dumps(template)
-        gone_before = self._gone
-        async with self._learning:
-            # If another caller failed to reach the server while this one waited for the lock, fail at once. Otherwise
-            # all waiting callers would run into the same timeout, one after another.
-            if self._gone is not gone_before:
-                raise KubernetesGoneError(str(self._gone))
-            self._drop_expired()
-            if key in self._known:
-                _, cached = self._known[key]
-                return cached
-            try:
-                rules = await learn()
-            except KubernetesGoneError as gone:
-                self._gone = gone
-                raise
-            if not rules.refusal:  # a rejection may be specific to this task, so it is not cached
-                self._keep(template, rules)
-            return rules
-
-    def _drop_expired(self) -> None:
-        clock = asyncio.get_running_loop().time
-        self._known = {key: (expiry, rules) for key, (expiry, rules) in self._known.items() if expiry > clock()}
-
-    def _keep(self, template: Manifest, rules: _NamespaceRules) -> None:
-        self._known.setdefault(json.dumps(template), (asyncio.get_running_loop().time() + _KEEP_S, rules))
-
-    async def _learn(
+    async def _fetch_rules(
         self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, secrets: list[Manifest]
     ) -> _NamespaceRules:
         """Fetch the namespace's LimitRanges, and find out by a dry run which user and group ids it assigns.
@@ -167,9 +135,9 @@ class PodAdmission:
             return replace(rules, refusal=error.message)
         first_container = pod["spec"]["containers"][0]["name"]
         sent = security_of(pod, first_container)
-        got = security_of(admitted, first_container)
-        added = got.keys() - sent.keys()
-        return replace(rules, assigned={name: got[name] for name in specs.IDS if name in added})
+        received = security_of(admitted, first_container)
+        added = received.keys() - sent.keys()
+        return replace(rules, assigned={name: received[name] for name in specs.IDS if name in added})
 
     def _pod_without_ids(
         self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, rules: _NamespaceRules
@@ -178,13 +146,15 @@ class PodAdmission:
         # The agent omits its default for each id that the namespace assigns, so pretend that it assigns all of them.
         # The zeros are only placeholders.
         all_assigned = replace(rules, assigned=dict.fromkeys(specs.IDS, 0))
-        pod = copy.deepcopy(self._pod(assign, template, owner, all_assigned))
+        pod = copy.deepcopy(self._build_pod(assign, template, owner, all_assigned))
         for container in pod["spec"]["containers"]:
             for name in specs.IDS:
                 container["securityContext"].pop(name, None)
         return pod
 
-    def _pod(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, rules: _NamespaceRules) -> Manifest:
+    def _build_pod(
+        self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, rules: _NamespaceRules
+    ) -> Manifest:
         """Return the attempt's pod, with its containers' CPU and memory raised to the LimitRanges' minimums."""
         pod = specs.pod_of(assign, self._settings, template, owner, assigned=rules.assigned)
         (template_container,) = template.get("spec", {}).get("containers") or [{}]
@@ -198,7 +168,55 @@ class PodAdmission:
         return pod
 
 
-def _explained(error: KubernetesError, rules: _NamespaceRules, *, has_engine: bool) -> KubernetesError:
+class _CacheEntry(Frozen):
+    rules: _NamespaceRules
+    expires_at: float  # on the event loop's clock
+
+
+class _RulesCache:
+    """Caches the namespace's rules for each pod template, and lets only one caller at a time fetch them."""
+
+    def __init__(self) -> None:
+        self._entries: dict[str, _CacheEntry] = {}  # by the template as JSON
+        self._lock = asyncio.Lock()
+        self._last_outage: KubernetesGoneError | None = None  # the last failure to reach the API server
+
+    async def get_or_fetch(
+        self, template: Manifest, fetch_rules: Callable[[], Awaitable[_NamespaceRules]]
+    ) -> _NamespaceRules:
+        key = json.dumps(template)
+        outage_before_waiting = self._last_outage
+        async with self._lock:
+            # If another caller failed to reach the server while this one waited for the lock, fail at once. Otherwise
+            # all waiting callers would run into the same timeout, one after another.
+            if self._last_outage is not outage_before_waiting:
+                raise KubernetesGoneError(str(self._last_outage))
+            self._drop_expired()
+            if key in self._entries:
+                return self._entries[key].rules
+            try:
+                rules = await fetch_rules()
+            except KubernetesGoneError as outage:
+                self._last_outage = outage
+                raise
+            if not rules.refusal:  # a rejection may be specific to this task, so it is not cached
+                self.put(template, rules)
+            return rules
+
+    def put(self, template: Manifest, rules: _NamespaceRules) -> None:
+        """Cache the rules, unless the template already has an entry."""
+        entry = _CacheEntry(rules=rules, expires_at=asyncio.get_running_loop().time() + _RULES_TTL_S)
+        self._entries.setdefault(json.dumps(template), entry)
+
+    def clear(self) -> None:
+        self._entries.clear()
+
+    def _drop_expired(self) -> None:
+        clock = asyncio.get_running_loop().time
+        self._entries = {key: entry for key, entry in self._entries.items() if entry.expires_at > clock()}
+
+
+def _with_hints(error: KubernetesError, rules: _NamespaceRules, *, has_engine: bool) -> KubernetesError:
     """Return the rejection of a pod with hints about its likely cause."""
     message = error.message
     # If the dry run without ids was rejected, the agent fell back to the setting `kubernetes_user`. That first

@@ -1,11 +1,11 @@
-"""Pulls from and pushes to one repository of a registry: authentication, redirects, limits and digest checks.
+"""Pulls from and pushes to one repository of a registry.
+
+`ImageRepository` knows the registry's API: manifests, blobs, their digests and the cache. It sends every request
+through an `_AuthenticatingClient`, which handles authentication, redirects and HTTP errors.
 
 A request is first sent with the credentials at hand, if any. The registry may reject it with a challenge: a 401
-response whose WWW-Authenticate header asks for Basic credentials or names a token service. The client then obtains an
-Authorization header and repeats the request.
-
-In the code, a `challenge` is that whole response (an `_Answer`), and its `challenges` are the parsed header. Requests
-pass through three layers: `_fetch` handles challenges, `_follow` handles redirects, and `_send_once` speaks HTTP.
+response with a header such as `WWW-Authenticate: Bearer realm="https://auth.docker.io/token"`. The client then gets a
+token from that address, or uses its login for a Basic challenge, and repeats the request.
 
 A tag check is a HEAD request that asks which digest a tag has.
 
@@ -83,7 +83,7 @@ class TagCheckMemory:
 
     def __init__(self, connections: KeptConnections) -> None:
         self.connections = connections
-        #: How a request was last authorized, by `ImageRepository._access_key`. None replaces a forgotten entry.
+        #: How a request was last authorized, by `_AuthenticatingClient._access_key`. None replaces a forgotten entry.
         self.accesses = BoundedCache[_Access | None](limits.MIB)
 
 
@@ -107,21 +107,11 @@ class ImageRepository:
         *,
         memory: TagCheckMemory | None = None,
     ) -> None:
-        self._session = session
         self._base = base
-        self._name = name
         self._memory = memory
-        self._challenge: _Answer | None = None  # the latest challenge from `base` itself, not from a redirect's target
-        self._challenged_s = _NEVER_S  # the monotonic time of the latest challenge
-        # The Basic credentials in base64, or "" for an anonymous client.
-        self._encoded_login = (
-            b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
-        )
-        self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
-        self._access_key = (str(base), name, bool(self._encoded_login))
-        self._cache = files.scope(f"{base} {name} {'private' if self._encoded_login else 'public'}") if files else None
-        self._may_read_cache = not self._encoded_login  # with a login, true only after a request has succeeded
-        self._is_pushing = False
+        self._client = _AuthenticatingClient(session, base, name, auth, memory)
+        visibility = "private" if self._client.has_login else "public"
+        self._cache = files.scope(f"{base} {name} {visibility}") if files else None
 
     @property
     def origin(self) -> str:
@@ -130,6 +120,8 @@ class ImageRepository:
 
     def has_cached(self, digest: str) -> bool:
         return self._cache is not None and bool(self._cache.size_of(digest))
+
+    # --- pulling ---
 
     async def fetch_manifest(self, tag_or_digest: str) -> bytes:
         """Fetch a manifest or manifest list. If a digest is given, the content is verified against it."""
@@ -159,13 +151,287 @@ class ImageRepository:
         """Return the unverified digest that the registry reports for a HEAD request, or "" if it reports none."""
         path = f"manifests/{tag_or_digest}"
         if (memory := self._memory) is None:
-            head = await self._fetch(path, _Request(method="HEAD", accepted=_ACCEPT_MANIFESTS))
+            head = await self._client.fetch(path, _Request(method="HEAD", accepted=_ACCEPT_MANIFESTS))
         else:
             # Calls `_check_tag` with an open session, and again with a new one if that fails or is slow.
-            head = await memory.connections.send(self.origin, partial(self._check_tag, path, memory))
+            head = await memory.connections.send(self.origin, partial(self._client.check_tag, path, memory))
         return head.headers.get("Docker-Content-Digest", "")
 
-    async def _check_tag(self, path: str, memory: TagCheckMemory, session: aiohttp.ClientSession) -> _Answer:
+    async def fetch_small_blob(self, digest: str) -> bytes:
+        """Fetch and verify a blob that is within the size limit for manifests."""
+        return await self._fetch_document("blobs", digest, "*/*")
+
+    async def _fetch_document(self, kind: str, name: str, accepted: str) -> bytes:
+        """Fetch a small document, from the cache if possible. `kind` is "manifests" or "blobs"."""
+        digest = name if _is_digest(name) else ""
+        if self._cache is not None and digest and await self._cached_size(kind, digest):
+            return await self._cache.read(digest)
+        content = (await self._client.fetch(f"{kind}/{name}", _Request(accepted=accepted))).body
+        if digest:
+            verified(content, digest)
+        if self._cache is not None:
+            with suppress(OSError):  # a lookup must work on a full disk
+                await self._cache.put(content, digest)
+        return content
+
+    async def _cached_size(self, kind: str, digest: str) -> int:
+        """Return the size of a blob or manifest in the cache, or 0 if it is not cached.
+
+        A client with a login must first prove it, so this may send a request. Raises RegistryError if it is refused.
+        """
+        if self._cache is None:
+            return 0
+        size = self._cache.size_of(digest)
+        if not size:
+            return 0
+        if self._client.has_login and not self._client.has_succeeded:
+            # The length is not needed. The request only proves that the registry accepts the credentials.
+            await self._fetch_length(f"{kind}/{digest}")
+        return size
+
+    async def fetch_size(self, digest: str) -> int:
+        """Fetch the size of a blob whose manifest omits it. Return 0 if the registry does not report it either."""
+        return await self._cached_size("blobs", digest) or await self._fetch_length(f"blobs/{digest}")
+
+    async def _fetch_length(self, path: str) -> int:
+        """Return the length of a blob or manifest without downloading it, or 0 if the registry does not report it.
+
+        Some registries refuse HEAD for blobs, or omit the length. The headers of a GET response then decide.
+        """
+        if (head := await self._head(path)) is not None and head.length:
+            return head.length
+        return (await self._client.fetch(path, _Request(accepted=f"{_ACCEPT_MANIFESTS}, */*", skips_body=True))).length
+
+    async def offers(self, layer: ImageLayer) -> bool:
+        """Return whether the registry allows this client's credentials to download `layer`.
+
+        Only a HEAD request is sent.
+        """
+        try:
+            await self._client.fetch(f"blobs/{layer.digest}", _Request(method="HEAD"))
+        except RegistryError:
+            return False
+        return True
+
+    async def send(self, layer: ImageLayer, write: WriteChunk) -> None:
+        """Download an image layer, and pass its bytes to the callback `write` in chunks.
+
+        Exactly `layer.size` bytes are delivered, and the download resumes after a broken connection. The layer's digest
+        is not verified here, so `write` must check the digest.
+        """
+
+        async def download_and_cache(write_to_cache: WriteChunk) -> None:
+            async def write_both(chunk: bytes) -> None:
+                await write_to_cache(chunk)
+                await write(chunk)
+
+            await self._download(layer, write_both)
+
+        if self._cache is None:
+            await self._download(layer, write)
+        elif await self._cached_size("blobs", layer.digest):
+            await self._cache.send(layer, write)
+        else:
+            await self._cache.store(download_and_cache, layer.digest)
+
+    async def _download(self, layer: ImageLayer, write: WriteChunk) -> None:
+        download = _Download(layer, write)
+        failures = 0
+        while download.received < layer.size:
+            before = download.received
+            try:
+                await self._client.fetch(f"blobs/{layer.digest}", _Request(download=download))
+            except RegistryError as error:
+                failures = 0 if download.received > before else failures + 1
+                if error.pause_s is None or failures > _RESUMES_MAX:
+                    raise
+                await asyncio.sleep(error.pause_s * failures)  # no pause if this try received data
+
+    # --- pushing ---
+
+    async def push(self, source: ScopedBlobs | ImageRepository, digest: str, tags: Sequence[str] = ()) -> None:
+        """Copy the image or index `digest` from `source` unchanged, and point `tags` at it.
+
+        Only what the repository lacks is sent, so a push can be repeated even if tags are immutable. A tag moves only
+        after all content has arrived. Temporary failures are retried. Errors of `source` are passed on.
+        """
+        self._client.is_pushing = True
+        for name in tags or [digest]:
+            await self._push_manifest(source, digest, name, depth=0)
+
+    async def has_manifest(self, tag_or_digest: str, digest: str) -> bool:
+        """Return whether the registry confirms that a name refers to the manifest `digest`."""
+        head = await self._head(f"manifests/{tag_or_digest}")
+        return head is not None and head.headers.get("Docker-Content-Digest") == digest
+
+    async def _push_manifest(self, source: ScopedBlobs | ImageRepository, digest: str, name: str, depth: int) -> None:
+        """Push everything that the manifest or index `digest` refers to, and then the document itself as `name`."""
+        if depth > _NESTING_MAX:
+            raise RegistryError(f"its indexes are nested more than {_NESTING_MAX} levels deep")
+        read = source.read if isinstance(source, ScopedBlobs) else source.fetch_manifest
+        content = await with_retries(partial(read, digest))
+        manifest = read_document(ImageManifest, "its manifest", content)
+        for entry in manifest.manifests or ():
+            await self._push_manifest(source, entry.digest, entry.digest, depth + 1)
+        for blob in filter(None, (manifest.config, *(manifest.layers or ()))):
+            layer = ImageLayer(digest=blob.digest, size=blob.size, diff_id="")  # a copy needs only digest and size
+            await with_retries(partial(self.push_blob, layer, partial(source.send, layer)))
+        await with_retries(partial(self._put_manifest, name, digest, content, _media_type_of(manifest)))
+
+    async def _put_manifest(self, name: str, digest: str, content: bytes, media_type: str) -> None:
+        """Upload one manifest or index as `name`, unless the registry already has it under that name."""
+        if await self.has_manifest(name, digest):
+            return
+        upload = _Upload(lambda write: write(content), len(content), media_type)
+        answer = await self._client.fetch(f"manifests/{name}", _Request(method="PUT", upload=upload))
+        if _confirms_upload(answer, digest):
+            return
+        # A web site or a sign-in page may answer every request with 200, so read the manifest back.
+        if await self.fetch_manifest(name) != content:
+            reason = f"{answer.url.host} did not store the image unchanged; check that it is a registry"
+            raise RegistryError(reason, status=answer.status)
+
+    async def push_blob(self, blob: ImageLayer, send: SendBlob) -> None:
+        """Upload a blob in one request (Distribution Specification, "POST then PUT"). The registry verifies it."""
+        self._client.is_pushing = True
+        if await self._head(f"blobs/{blob.digest}") is None:
+            started = await self._client.fetch("blobs/uploads/", _Request(method="POST"))
+            location = self._client.safe_url(started.url, started.headers.get("Location", ""))
+            separator = "&" if location.query_string else "?"
+            url = URL(f"{location}{separator}digest={quote(blob.digest)}", encoded=True)
+            await self._client.fetch(
+                url, _Request(method="PUT", upload=_Upload(send, blob.size, "application/octet-stream"))
+            )
+
+    async def _head(self, path: str) -> _Answer | None:
+        """Send a HEAD request. Return None if the registry lacks `path` or rejects the request."""
+        try:
+            return await self._client.fetch(path, _Request(method="HEAD", accepted=f"{_ACCEPT_MANIFESTS}, */*"))
+        except RegistryError as error:
+            if error.status not in _HEAD_REJECTED:
+                raise
+            return None
+
+
+async def with_retries(work: Callable[[], Awaitable[T]]) -> T:
+    """Call `work`, and call it again after a RegistryError that may be temporary."""
+    for tried in range(1, _TRIES):
+        try:
+            return await work()
+        except RegistryError as error:
+            if error.pause_s is None:
+                raise
+            await asyncio.sleep(error.pause_s * tried)
+    return await work()
+
+
+class _AuthenticatingClient:
+    """Sends the requests for one repository, and answers the registry's challenges.
+
+    A `challenge` is a whole 401 response, and its `challenges` are the parsed WWW-Authenticate header.
+    """
+
+    def __init__(
+        self,
+        session: aiohttp.ClientSession,
+        base: URL,
+        name: str,
+        auth: RegistryAuth | None,
+        memory: TagCheckMemory | None,
+    ) -> None:
+        self._session = session
+        self._base = base
+        self._name = name
+        self._memory = memory
+        self._challenge: _Answer | None = None  # the latest challenge from `base` itself, not from a redirect's target
+        self._challenged_s = _NEVER_S  # the monotonic time of the latest challenge
+        # The Basic credentials in base64, or "" for an anonymous client.
+        self._encoded_login = (
+            b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
+        )
+        self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
+        self.has_login = bool(self._encoded_login)
+        self._access_key = (str(base), name, self.has_login)
+        self.has_succeeded = False  # whether the registry has accepted a request
+        self.is_pushing = False  # whether to ask for tokens that may push
+
+    async def fetch(self, path: str | URL, request: _Request) -> _Answer:
+        """Send a request and return its successful response. Answer at most one challenge from each origin."""
+        url = path if isinstance(path, URL) else self._base / "v2" / self._name / path
+        answer = await self._send_with_redirects(url, request, self._authorizations)
+        challenged_by = set[str]()  # origins
+        while answer.status not in request.successes:  # there may be no token yet, or it has expired
+            challenge = await self._find_challenge(answer, request.session)
+            if challenge is None:  # authentication is not the problem
+                raise self._error_of(answer)
+            origin = _origin_of(challenge.url)
+            if origin in challenged_by:  # it has also rejected the new authorization
+                raise self._error_of(answer)
+            challenged_by.add(origin)
+            if len(challenged_by) > _CHALLENGES_MAX:
+                raise self._error_of(answer)
+            authorization = await self._authorize(challenge, request.session)
+            if not authorization:  # the challenge needs a login that this client lacks, or an unknown scheme
+                raise self._error_of(answer)
+            if origin == _origin_of(self._base):
+                # Keep only what `_authorize` needs to answer the challenge again.
+                self._challenge = replace(challenge, headers={}, body=b"")
+            self._authorizations[origin] = authorization
+            answer = await self._send_with_redirects(url, request, self._authorizations)
+        if challenged_by:
+            self._challenged_s = time.monotonic()
+            self._remember_access()
+        self.has_succeeded = True
+        return answer
+
+    async def _find_challenge(self, rejection: _Answer, session: aiohttp.ClientSession | None) -> _Answer | None:
+        """Find out how to authenticate to the registry, after the registry rejected a request.
+
+        Return a 401 response that contains the authentication challenge, or None. That may be `rejection` itself.
+        Some registries send the challenge only at `/v2/`, which Docker always requests first. So that path is tried
+        too, unless this client has already authenticated.
+        """
+        if rejection.status == 401 and rejection.challenges:
+            return rejection
+        if rejection.status in {401, 403, 404} and not self._authorizations:
+            with suppress(RegistryError):
+                answer = await self._send_with_redirects(
+                    self._base / "v2/", _Request(session=session), authorizations={}
+                )
+                return answer if answer.status == 401 else None
+        return None
+
+    async def _authorize(self, challenge: _Answer, session: aiohttp.ClientSession | None) -> str:
+        """Return the Authorization header for a challenge: a bearer token, or else Basic credentials, or ""."""
+        is_own = _origin_of(challenge.url) == _origin_of(self._base)
+        basic = f"Basic {self._encoded_login}" if self._encoded_login and is_own else ""
+        bearer = challenge.challenges.get("bearer", {})
+        if "realm" not in bearer:  # the realm is the URL of the token service
+            return basic if "basic" in challenge.challenges else ""
+        query = {"scope": self._token_scopes(challenge.url, bearer), "service": bearer.get("service", "")}
+        token_service = self.safe_url(challenge.url, bearer["realm"])
+        url = token_service.update_query({key: text for key, text in query.items() if text})
+        answer = await self._send_with_redirects(
+            url, _Request(accepted="application/json", session=session), {_origin_of(url): basic}
+        )
+        if not 200 <= answer.status < 300:
+            raise self._error_of(answer)
+        issued = read_document(_Token, f"the token of {url.host}", answer.body)
+        return f"Bearer {issued.access_token or issued.token}"
+
+    def _token_scopes(self, challenged_url: URL, bearer: Mapping[str, str]) -> list[str]:
+        """Return the scopes to request a token for, such as ["repository:library/alpine:pull"]."""
+        actions = "pull,push" if self.is_pushing else "pull"
+        in_path = _REPOSITORY_IN_PATH.search(challenged_url.path)
+        if in_path is None:  # for example, the challenge came from `/v2/`
+            return [f"repository:{self._name}:{actions}"]
+        repository = in_path[1]  # after a redirect, this may be another repository
+        scopes = [f"repository:{repository}:{actions}", *bearer.get("scope", "").split()]
+        return list(dict.fromkeys(scopes))
+
+    # --- reusing the authorization of earlier tag checks ---
+
+    async def check_tag(self, path: str, memory: TagCheckMemory, session: aiohttp.ClientSession) -> _Answer:
         """Send the HEAD request of a tag check on `session`.
 
         If `memory` knows how an earlier check was authorized, the request is authorized in advance, which saves the
@@ -175,7 +441,7 @@ class ImageRepository:
             await self._reuse_access(access, session)
         request = _Request(method="HEAD", accepted=_ACCEPT_MANIFESTS, session=session)
         try:
-            return await self._fetch(path, request)
+            return await self.fetch(path, request)
         except RegistryError as error:
             has_kept_token = access is not None and bool(access.anonymous_tokens)
             if not (has_kept_token and error.status in _HEAD_REJECTED):
@@ -183,11 +449,11 @@ class ImageRepository:
         # The kept token may have expired. Not every registry answers that with a challenge, so retry without the token.
         self._forget_access()
         self._authorizations.clear()
-        return await self._fetch(path, request)
+        return await self.fetch(path, request)
 
     def _remember_access(self) -> None:
         """Record for later checks how this client has just been authorized."""
-        if self._memory is not None and not self._is_pushing:
+        if self._memory is not None and not self.is_pushing:
             tokens = {} if self._encoded_login else dict(self._authorizations)
             access = _Access(
                 challenge=self._challenge,
@@ -231,230 +497,9 @@ class ImageRepository:
             else:
                 self._forget_access()
 
-    async def fetch_small_blob(self, digest: str) -> bytes:
-        """Fetch and verify a blob that is within the size limit for manifests."""
-        return await self._fetch_document("blobs", digest, "*/*")
+    # --- HTTP ---
 
-    async def _fetch_document(self, kind: str, name: str, accepted: str) -> bytes:
-        """Fetch a small document, from the cache if possible. `kind` is "manifests" or "blobs"."""
-        digest = name if _is_digest(name) else ""
-        if self._cache is not None and digest and await self._cached_size(kind, digest):
-            return await self._cache.read(digest)
-        content = (await self._fetch(f"{kind}/{name}", _Request(accepted=accepted))).body
-        if digest:
-            verified(content, digest)
-        if self._cache is not None:
-            with suppress(OSError):  # a lookup must work on a full disk
-                await self._cache.put(content, digest)
-        return content
-
-    async def _cached_size(self, kind: str, digest: str) -> int:
-        """Return the size of a blob or manifest in the cache, or 0 if it is not cached.
-
-        A client with a login must first prove it, so this may send a request. Raises RegistryError if it is refused.
-        """
-        if self._cache is None:
-            return 0
-        size = self._cache.size_of(digest)
-        if not size:
-            return 0
-        if not self._may_read_cache:
-            # The length is not needed. The request only proves that the registry accepts the credentials.
-            await self._fetch_length(f"{kind}/{digest}")
-        return size
-
-    async def fetch_size(self, digest: str) -> int:
-        """Fetch the size of a blob whose manifest omits it. Return 0 if the registry does not report it either."""
-        return await self._cached_size("blobs", digest) or await self._fetch_length(f"blobs/{digest}")
-
-    async def _fetch_length(self, path: str) -> int:
-        """Return the length of a blob or manifest without downloading it, or 0 if the registry does not report it.
-
-        Some registries refuse HEAD for blobs, or omit the length. The headers of a GET response then decide.
-        """
-        if (head := await self._find(path)) is not None and head.length:
-            return head.length
-        return (await self._fetch(path, _Request(accepted=f"{_ACCEPT_MANIFESTS}, */*", skips_body=True))).length
-
-    async def offers(self, layer: ImageLayer) -> bool:
-        """Return whether the registry allows this client's credentials to download `layer`.
-
-        Only a HEAD request is sent.
-        """
-        try:
-            await self._fetch(f"blobs/{layer.digest}", _Request(method="HEAD"))
-        except RegistryError:
-            return False
-        return True
-
-    async def send(self, layer: ImageLayer, write: WriteChunk) -> None:
-        """Download an image layer, and pass its bytes to the callback `write` in chunks.
-
-        Exactly `layer.size` bytes are delivered, and the download resumes after a broken connection. The layer's digest
-        is not verified here, so `write` must check the digest.
-        """
-
-        async def download_and_cache(write_to_cache: WriteChunk) -> None:
-            async def write_both(chunk: bytes) -> None:
-                await write_to_cache(chunk)
-                await write(chunk)
-
-            await self._download(layer, write_both)
-
-        if self._cache is None:
-            await self._download(layer, write)
-        elif await self._cached_size("blobs", layer.digest):
-            await self._cache.send(layer, write)
-        else:
-            await self._cache.store(download_and_cache, layer.digest)
-
-    async def _download(self, layer: ImageLayer, write: WriteChunk) -> None:
-        download = _Download(layer, write)
-        failures = 0
-        while download.received < layer.size:
-            before = download.received
-            try:
-                await self._fetch(f"blobs/{layer.digest}", _Request(download=download))
-            except RegistryError as error:
-                failures = 0 if download.received > before else failures + 1
-                if error.pause_s is None or failures > _RESUMES_MAX:
-                    raise
-                await asyncio.sleep(error.pause_s * failures)  # no pause if this try received data
-
-    async def push(self, source: ScopedBlobs | ImageRepository, digest: str, tags: Sequence[str] = ()) -> None:
-        """Copy the image or index `digest` from `source` unchanged, and point `tags` at it.
-
-        Only what the repository lacks is sent, so a push can be repeated even if tags are immutable. A tag moves only
-        after all content has arrived. Temporary failures are retried. Errors of `source` are passed on.
-        """
-        self._is_pushing = True
-        for name in tags or [digest]:
-            await self._push_manifest(source, digest, name, depth=0)
-
-    async def has_manifest(self, tag_or_digest: str, digest: str) -> bool:
-        """Return whether the registry confirms that a name refers to the manifest `digest`."""
-        head = await self._find(f"manifests/{tag_or_digest}")
-        return head is not None and head.headers.get("Docker-Content-Digest") == digest
-
-    async def _push_manifest(self, source: ScopedBlobs | ImageRepository, digest: str, name: str, depth: int) -> None:
-        """Push everything that the manifest or index `digest` refers to, and then the document itself as `name`."""
-        if depth > _NESTING_MAX:
-            raise RegistryError(f"its indexes are nested more than {_NESTING_MAX} levels deep")
-        read = source.read if isinstance(source, ScopedBlobs) else source.fetch_manifest
-        content = await with_retries(partial(read, digest))
-        manifest = read_document(ImageManifest, "its manifest", content)
-        for entry in manifest.manifests or ():
-            await self._push_manifest(source, entry.digest, entry.digest, depth + 1)
-        for blob in filter(None, (manifest.config, *(manifest.layers or ()))):
-            layer = ImageLayer(digest=blob.digest, size=blob.size, diff_id="")  # a copy needs only digest and size
-            await with_retries(partial(self.push_blob, layer, partial(source.send, layer)))
-        await with_retries(partial(self._put_manifest, name, digest, content, _media_type_of(manifest)))
-
-    async def _put_manifest(self, name: str, digest: str, content: bytes, media_type: str) -> None:
-        """Upload one manifest or index as `name`, unless the registry already has it under that name."""
-        if await self.has_manifest(name, digest):
-            return
-        upload = _Upload(lambda write: write(content), len(content), media_type)
-        answer = await self._fetch(f"manifests/{name}", _Request(method="PUT", upload=upload))
-        if _confirms_upload(answer, digest):
-            return
-        # A web site or a sign-in page may answer every request with 200, so read the manifest back.
-        if await self.fetch_manifest(name) != content:
-            reason = f"{answer.url.host} did not store the image unchanged; check that it is a registry"
-            raise RegistryError(reason, status=answer.status)
-
-    async def push_blob(self, blob: ImageLayer, send: SendBlob) -> None:
-        """Upload a blob in one request (Distribution Specification, "POST then PUT"). The registry verifies it."""
-        self._is_pushing = True
-        if await self._find(f"blobs/{blob.digest}") is None:
-            started = await self._fetch("blobs/uploads/", _Request(method="POST"))
-            location = self._safe_url(started.url, started.headers.get("Location", ""))
-            separator = "&" if location.query_string else "?"
-            url = URL(f"{location}{separator}digest={quote(blob.digest)}", encoded=True)
-            await self._fetch(url, _Request(method="PUT", upload=_Upload(send, blob.size, "application/octet-stream")))
-
-    async def _find(self, path: str) -> _Answer | None:
-        """Send a HEAD request. Return None if the registry lacks `path` or rejects the request."""
-        try:
-            return await self._fetch(path, _Request(method="HEAD", accepted=f"{_ACCEPT_MANIFESTS}, */*"))
-        except RegistryError as error:
-            if error.status not in _HEAD_REJECTED:
-                raise
-            return None
-
-    async def _fetch(self, path: str | URL, request: _Request) -> _Answer:
-        """Send a request and return its successful response. Answer at most one challenge from each origin."""
-        url = path if isinstance(path, URL) else self._base / "v2" / self._name / path
-        answer = await self._follow(url, request, self._authorizations)
-        challenged_by = set[str]()  # origins
-        while answer.status not in request.successes:  # there may be no token yet, or it has expired
-            challenge = await self._challenge_behind(answer, request.session)
-            if challenge is None:  # authentication is not the problem
-                raise self._refusal(answer)
-            origin = _origin_of(challenge.url)
-            if origin in challenged_by:  # it has also rejected the new authorization
-                raise self._refusal(answer)
-            challenged_by.add(origin)
-            if len(challenged_by) > _CHALLENGES_MAX:
-                raise self._refusal(answer)
-            authorization = await self._authorize(challenge, request.session)
-            if not authorization:  # the challenge needs a login that this client lacks, or an unknown scheme
-                raise self._refusal(answer)
-            if origin == _origin_of(self._base):
-                # Keep only what `_authorize` needs to answer the challenge again.
-                self._challenge = replace(challenge, headers={}, body=b"")
-            self._authorizations[origin] = authorization
-            answer = await self._follow(url, request, self._authorizations)
-        if challenged_by:
-            self._challenged_s = time.monotonic()
-            self._remember_access()
-        self._may_read_cache = True
-        return answer
-
-    async def _challenge_behind(self, rejection: _Answer, session: aiohttp.ClientSession | None) -> _Answer | None:
-        """Find out how to authenticate to the registry, after the registry rejected a request.
-
-        Return a 401 response that contains the authentication challenge, or None. That may be `rejection` itself.
-        Some registries send the challenge only at `/v2/`, which Docker always requests first. So that path is tried
-        too, unless this client has already authenticated.
-        """
-        if rejection.status == 401 and rejection.challenges:
-            return rejection
-        if rejection.status in {401, 403, 404} and not self._authorizations:
-            with suppress(RegistryError):
-                answer = await self._follow(self._base / "v2/", _Request(session=session), authorizations={})
-                return answer if answer.status == 401 else None
-        return None
-
-    async def _authorize(self, challenge: _Answer, session: aiohttp.ClientSession | None) -> str:
-        """Return the Authorization header for a challenge: a bearer token, or else Basic credentials, or ""."""
-        is_own = _origin_of(challenge.url) == _origin_of(self._base)
-        basic = f"Basic {self._encoded_login}" if self._encoded_login and is_own else ""
-        bearer = challenge.challenges.get("bearer", {})
-        if "realm" not in bearer:  # the realm is the URL of the token service
-            return basic if "basic" in challenge.challenges else ""
-        query = {"scope": self._token_scopes(challenge.url, bearer), "service": bearer.get("service", "")}
-        token_service = self._safe_url(challenge.url, bearer["realm"])
-        url = token_service.update_query({key: text for key, text in query.items() if text})
-        answer = await self._follow(
-            url, _Request(accepted="application/json", session=session), {_origin_of(url): basic}
-        )
-        if not 200 <= answer.status < 300:
-            raise self._refusal(answer)
-        issued = read_document(_Token, f"the token of {url.host}", answer.body)
-        return f"Bearer {issued.access_token or issued.token}"
-
-    def _token_scopes(self, challenged_url: URL, bearer: Mapping[str, str]) -> list[str]:
-        """Return the scopes to request a token for, such as ["repository:library/alpine:pull"]."""
-        actions = "pull,push" if self._is_pushing else "pull"
-        in_path = _REPOSITORY_IN_PATH.search(challenged_url.path)
-        if in_path is None:  # for example, the challenge came from `/v2/`
-            return [f"repository:{self._name}:{actions}"]
-        repository = in_path[1]  # after a redirect, this may be another repository
-        scopes = [f"repository:{repository}:{actions}", *bearer.get("scope", "").split()]
-        return list(dict.fromkeys(scopes))
-
-    async def _follow(self, first: URL, request: _Request, authorizations: Mapping[str, str]) -> _Answer:
+    async def _send_with_redirects(self, first: URL, request: _Request, authorizations: Mapping[str, str]) -> _Answer:
         """Send a request to the URL `first`, follow any redirects, and return the final response.
 
         `authorizations` maps each origin to an Authorization header. A header is sent only to the matching origin, so
@@ -466,10 +511,10 @@ class ImageRepository:
             answer = await self._send_once(url, request, {"Authorization": authorization} if authorization else {})
             if answer.status not in {301, 302, 303, 307, 308}:
                 return answer
-            url = self._safe_url(url, answer.headers.get("Location", ""))
+            url = self.safe_url(url, answer.headers.get("Location", ""))
         raise RegistryError(f"{first.host} redirects more than {_REDIRECTS_MAX} times")
 
-    def _safe_url(self, source: URL, text: str) -> URL:
+    def safe_url(self, source: URL, text: str) -> URL:
         """Convert `text`, a URL in a registry's response such as a redirect, into a safe absolute URL.
 
         A relative URL is resolved against `source`. Raises RegistryError if the URL is not allowed. Plain HTTP is
@@ -516,7 +561,7 @@ class ImageRepository:
         except PistageError as error:  # a proxy error
             raise RegistryError(str(error)) from None
 
-    def _refusal(self, answer: _Answer) -> RegistryError:
+    def _error_of(self, answer: _Answer) -> RegistryError:
         """Build the error for a rejected request, with advice, and with a pause if a retry may succeed."""
         reason = f"{answer.url.host} answered {answer.status}"
         # Quote the body only if it has a registry's error format. A pipeline file can name any server as a registry,
@@ -524,7 +569,7 @@ class ImageRepository:
         with suppress(InvalidValueError):
             reason += f", {_Errors.model_validate_json(answer.body).errors[0].message[:2000]!r}"
         if answer.status in {401, 403}:
-            if self._is_pushing:
+            if self.is_pushing:
                 return RegistryError(f"{reason}; {self._push_advice()}", status=answer.status)
             return RegistryError(f"{reason}; it does not exist, or {self._pull_advice(answer)}", status=answer.status)
         if answer.status == 404:
@@ -536,7 +581,7 @@ class ImageRepository:
 
     def _push_advice(self) -> str:
         """Return what the user can do about a push that was denied."""
-        if self._encoded_login:
+        if self.has_login:
             return "check the password, and that the user may write to the repository"
         return f"it needs a login: `pistage registry login {self._base.raw_authority} --push`"
 
@@ -544,21 +589,9 @@ class ImageRepository:
         """Return what the user can do about a pull that was denied with `answer`."""
         if _REPOSITORY_IN_PATH.search(answer.url.path) and _origin_of(answer.url) != _origin_of(self._base):
             return "it needs a login, which is not sent after a redirect: name the registry that has the image"
-        if self._encoded_login:
+        if self.has_login:
             return "the login may be wrong"
         return "it may need a login: `pistage registry login`"
-
-
-async def with_retries(work: Callable[[], Awaitable[T]]) -> T:
-    """Call `work`, and call it again after a RegistryError that may be temporary."""
-    for tried in range(1, _TRIES):
-        try:
-            return await work()
-        except RegistryError as error:
-            if error.pause_s is None:
-                raise
-            await asyncio.sleep(error.pause_s * tried)
-    return await work()
 
 
 def _is_digest(tag_or_digest: str) -> bool:

@@ -1,30 +1,11 @@
 """Converts well-known GitHub actions (`uses:`) to task keys, tools, an image or a few commands.
 
-The actions themselves are never run.
+The actions themselves are never run. `ACTIONS`, at the end, maps each one to its converter. This module has the
+converters for package managers, linters and other single programs.
 
-Each converter takes an `ActionStep`, and returns the script that replaces the action, if any. It must consume every
-input in `step.given`. These methods remove inputs, so a call whose result is unused only marks the input as handled:
-
-- `step.source` returns an input as written, with its `${{ }}` expressions.
-- `step.text` returns it with the expressions evaluated, and `step.lines` returns it as a list.
-- `step.ignore` drops the inputs that its first argument lists. The second argument is the reason that the user sees.
-
-`step.word` converts text with expressions to shell text for use in double quotes. `step.need` adds a tool to the job.
-`step.provide` defines the action's outputs for later steps. `step.say` tells the user how the result differs from the
-action.
-
-`step.state` is the status of the job in which the step runs, such as `failure`. A step `is_certain` if it has no other
-condition for the matrix jobs that run it. It `is_unconditional` if, in addition, all matrix jobs run it.
-
-Versions are mappings from the number of a matrix job to its version. `step.scope.jobs` has those numbers. The version
-"*" means any. `step.scope.texts` evaluates text with expressions to such a mapping, and `step.scope.template` converts
-it to a Pistage template. `step.scope.term` returns its value, a `KnownTerm` if that is known before the run.
-
-`step.job` is the task being built. Its `tools` come from conda-forge, and its `toolchains` are the official images of
-languages. `set_up` names those of either kind that an action has set up explicitly.
-
-`cache_downloads(step, "pnpm", "cache_dependency_path")` adds a package manager's cache, or none if the name is "". The
-last argument is the input that names the lock files.
+A converter takes an `ActionStep`, and returns the script that replaces the action, if any. It must consume every input
+in `step.given`, either by reading it (`source`, `text` or `lines`) or by dropping it (`ignore`). `step.say` tells the
+user how the result differs from the action.
 
 `filled` replaces the placeholders in a script with the step's inputs. `<args>` is the input `args`, `<work-dir:.>` has
 the default `.`, and `<workdir?cd >` puts `cd ` before the value if the input is given.
@@ -32,27 +13,32 @@ the default `.`, and `<workdir?cd >` puts `cd ` before the value if the input is
 
 from __future__ import annotations
 
-import posixpath
 import re
 from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from pistage.core.plans.compat import output_variable_of
 from pistage.core.values.nodes import MapNode, shortened
-from pistage.importers.conversion import Draft, NotConvertedError, as_text
-from pistage.importers.declared_versions import version_of
+from pistage.importers.conversion import NotConvertedError, as_text
 from pistage.importers.github.artifacts import ARTIFACT_ACTIONS
 from pistage.importers.github.caches import CACHE_ACTIONS, cache_downloads
+from pistage.importers.github.checkout import convert_checkout
 from pistage.importers.github.commands import COMMAND_ACTIONS, filled
 from pistage.importers.github.docker import DOCKER_ACTIONS
 from pistage.importers.github.drafts import ActionConverter, ActionStep
-from pistage.importers.github.expressions import KnownTerm, VariesError, running_variable
-from pistage.importers.github.images import OFFICIAL_IMAGES, RUST_IMAGE, official_image
-from pistage.importers.github.manifests import rust_channel
+from pistage.importers.github.languages import (
+    set_up_beam,
+    set_up_go,
+    set_up_java,
+    set_up_language,
+    set_up_node,
+    set_up_php,
+    set_up_python,
+    set_up_ruby,
+)
 from pistage.importers.github.publishing import PUBLISHING_ACTIONS
-from pistage.importers.github.toolchains import USES_RUSTUP, php_extensions
-from pistage.importers.github.versions import series_of, version_in
+from pistage.importers.github.rust import set_up_rust, set_up_rust_of_actions_rs, set_up_rust_with_flags
+from pistage.importers.github.tool_versions import take_program
 
 #: Each reason for dropping an action, with the names of the actions, separated by spaces.
 _REASONS: Final = {
@@ -78,40 +64,6 @@ _REASONS: Final = {
 }
 #: Actions that cannot affect whether a run succeeds, with the reason for dropping each.
 DROPPED: Final = {name: reason for reason, names in _REASONS.items() for name in names.split()}
-#: Patterns for the expressions that name the run's own commit or ref, and its own repository.
-_OWN_REF: Final = (
-    r"github\.(?:ref|ref_name|sha|head_ref|event\.pull_request\.head\.(?:sha|ref)|event\.release\.tag_name)"
-)
-_OWN_REPOSITORY: Final = r"github\.(?:repository|event\.pull_request\.head\.repo\.full_name)"
-#: Composer packages of the `tools` of setup-php.
-_PHP_TOOLS: Final = {
-    "cs2pr": "staabm/annotate-pull-request-from-checkstyle",
-    "parallel-lint": "php-parallel-lint/php-parallel-lint",
-    "php-cs-fixer": "friendsofphp/php-cs-fixer",
-    "phpcs": "squizlabs/php_codesniffer",
-    "psalm": "vimeo/psalm",
-} | {name: f"{name}/{name}" for name in ("phpmd", "phpstan", "phpunit")}
-#: Language versions that conda-forge lacks. Each entry has a pattern for such versions, a script that installs one
-#: with the newest toolchain, and a description of the script.
-_INSTALLED: Final = {
-    "go": (
-        "oldstable",
-        'minor=$(go env GOVERSION | cut -d. -f2)\necho "GOTOOLCHAIN=go1.$((minor - 1)).0" >>"$GITHUB_ENV"\n',
-        "Go downloads the first release of the version before the newest",
-    ),
-    "python": (
-        r"3\.[0-9]+(?:t|t?-dev)|pypy-?3(?:\.[0-9]+)?",
-        'pip install uv\nuv venv --seed --python {} /tmp/python\necho /tmp/python/bin >>"$GITHUB_PATH"\n',
-        "uv downloads it",
-    ),
-}
-#: Versions are shortened, because conda-forge skips some releases. Most tools keep major.minor. These keep the major.
-_MAJOR_ONLY: Final = frozenset({"node", "java", "gradle", "goreleaser", "helm", "deno"})
-#: The versions that a set-up action leaves in place if it is given none.
-_RUNNER_VERSIONS: Final = {"node": "22", "python": "3.12", "java": "17"}
-#: Two special values of the input `fetch-depth`. The whole history includes the tags, and the default is one commit.
-_WHOLE_HISTORY: Final = "0"
-_DEFAULT_DEPTH: Final = ""
 #: The scripts of these actions need nothing that the image lacks.
 SELF_CONTAINED: Final = frozenset({"actions/checkout", *ARTIFACT_ACTIONS, *CACHE_ACTIONS, *DOCKER_ACTIONS})
 
@@ -131,388 +83,7 @@ def script_for(step: ActionStep) -> str:
     return script
 
 
-def _checkout(step: ActionStep) -> str:
-    step.ignore("persist-credentials clean show-progress set-safe-directory filter")
-    if not _is_own(step.given.get("repository", ""), _OWN_REPOSITORY):
-        return _clone(step)
-    ref = step.source("ref")
-    if _is_own(ref, _OWN_REF):
-        ref = ""
-    has_other_path = step.source("path") not in {"", ".", "./"}
-    needs_more_than_fetch = bool(ref and step.given.keys() & {"submodules", "lfs"})
-    if has_other_path or needs_more_than_fetch:
-        raise NotConvertedError(
-            "a task starts with the run's commit in /workspace: for another checkout, write dep: Clone Repository"
-        )
-    step.source("repository")
-    step.ignore("sparse-checkout sparse-checkout-cone-mode", "all files are checked out")
-    step.ignore("token ssh-key", "the agent checks out with the repository's credentials, which steps do not get")
-    follows_user_script = step.job.contexts.has_own_script
-    if follows_user_script or not step.is_unconditional:
-        step.say("the files are checked out before the first step, whatever the condition")
-    depth = _fetch_depth(step)
-    _add_checkout(step, depth)
-    if not ref:
-        return ""
-    step.say("'ref' became git fetch, which has no credentials: for a private repository, write dep: Clone Repository")
-    return f'ref="{step.word(ref)}"\n[ "$ref" ] || exit 0\n{_fetch(depth, "$ref")}'
-
-
-def _fetch_depth(step: ActionStep) -> str:
-    """Return the input `fetch-depth`. A step that only asks for the tags gets the whole history."""
-    if step.text("fetch-tags") == "true" and "fetch-depth" not in step.given:
-        return _WHOLE_HISTORY
-    return step.text("fetch-depth")
-
-
-def _add_checkout(step: ActionStep, depth: str) -> None:
-    """Set the task's key `checkout`, with the depth and the step's inputs `submodules` and `lfs`."""
-    asked: Draft = {}
-    if depth not in {_DEFAULT_DEPTH, "1"}:
-        asked["depth"] = int(depth) if re.fullmatch("[0-9]{1,6}", depth) else depth
-    asked |= {key: True for key in ("submodules", "lfs") if step.text(key) not in {"", "false"}}
-    step.job.has_checkout = True
-    step.job.task["checkout"] = step.job.task.get("checkout", {}) | asked
-
-
-def _fetch(depth: str, ref: str) -> str:
-    """Return the commands that check out `ref`, which is shell text."""
-    limit = "" if depth == _WHOLE_HISTORY else f" --depth {depth or 1}"
-    return f'git fetch{limit} -- origin "{ref}"\ngit checkout -q FETCH_HEAD\n'
-
-
-def _is_own(source: str, names: str) -> bool:
-    """Return whether an input is empty, or an expression that only chooses between the values that `names` matches.
-
-    An example is `${{ github.event_name == 'push' && github.sha || github.head_ref }}`.
-    """
-    choice = rf"(?:github\.event_name == '\w+' && )?{names}"
-    return re.fullmatch(rf"\s*(?:\$\{{\{{\s*{choice}(?:\s*\|\|\s*{choice})*\s*\}}\}}\s*)?", source) is not None
-
-
-def _clone(step: ActionStep) -> str:
-    repository, ref, path = (step.word(step.source(key)) for key in ("repository", "ref", "path"))
-    path = path or "."
-    if path == "." and step.job.has_checkout:
-        raise NotConvertedError("another repository needs its own directory: write dep: Clone Repository")
-    fetch = _fetch(step.text("fetch-depth"), ref or "HEAD")
-    return f'git init -q "{path}"; cd "{path}"\ngit remote add origin "https://github.com/{repository}"\n{fetch}'
-
-
-def _record_version(step: ActionStep, name: str, chosen: Mapping[int, str], *, is_image: bool = False) -> None:
-    """Record the version of a tool, or the official image of a language, for each matrix job of the step."""
-    job = step.job
-    if name not in job.set_up:
-        job.tools.pop(name, None)  # an earlier action needed any version
-    job.set_up.add(name)
-    recorded = (job.toolchains if is_image else job.tools).setdefault(name, {})
-    if any(number in recorded and recorded[number] != one for number, one in chosen.items()):
-        raise NotConvertedError(f"this job already has another version of {name}: write a task for each version")
-    recorded.update(chosen)
-    always = "" if step.is_certain and step.state != "failure" else ", whatever the condition"
-    source = "the image" if is_image else "conda-forge, as the newest release that matches"
-    step.say(f"all steps get {name} from {source} {', '.join(dict.fromkeys(chosen.values()))}{always}")
-
-
-def _take_tool(step: ActionStep, name: str, versions: Mapping[int, str]) -> None:
-    """Add a tool with shortened versions, such as 3.12 for 3.12.1, unless that gives two matrix jobs the same one."""
-    depth = 1 if name in _MAJOR_ONLY else 2
-    short = {job: series_of(name, one.strip(), depth) for job, one in versions.items()}
-    exact = {job: series_of(name, one.strip(), depth=3) for job, one in versions.items()}  # major.minor.patch
-    stay_distinct = len(set(short.values())) == len(set(exact.values()))
-    _record_version(step, name, short if stay_distinct else exact)
-
-
-def _take_program(step: ActionStep, name: str, key: str = "version") -> None:
-    """Add the tool `name`, in the version that the input `key` names."""
-    _take_tool(step, name, step.scope.texts(step.source(key)))
-
-
-def _set_up(step: ActionStep, language: str, *files: str) -> str:
-    """Convert a GitHub action such as `setup-python` to a tool, or to the official image of `language`.
-
-    If conda-forge lacks the requested version, return a script that installs the version. Otherwise return "".
-
-    `files` lists version files, such as `.nvmrc`. The first that exists supplies the version if the step specifies
-    neither a version nor a version file.
-    """
-    step.ignore("check-latest allow-prereleases token package-manager-cache")
-    versions = _requested_versions(step, language, files)
-    if step.text("architecture") not in {"", "x64"}:
-        raise NotConvertedError("another architecture needs an 'agent' that has it")
-    script_version = _version_for_script(step, language, versions)
-    _take_language(step, language, versions, is_installed_by_script=bool(script_version))
-    asked = step.text("cache")
-    # setup-go caches unless `cache` is false. For the other actions, `cache` names a package manager.
-    package_manager = "go" if language == "go" and asked != "false" else asked
-    cache_downloads(step, package_manager, "cache-dependency-path")
-    return _install_script(step, language, script_version) if script_version else ""
-
-
-def _version_for_script(step: ActionStep, language: str, versions: Mapping[int, str]) -> str:
-    """Return the version that a script must install because conda-forge lacks it, or "" if no script is needed.
-
-    Raise `VariesError` if the answer differs between the matrix jobs. The step is then converted once for each answer.
-    """
-    if language not in _INSTALLED:
-        return ""
-    pattern, _, _ = _INSTALLED[language]
-    installed = {job: one if re.fullmatch(pattern, one) else "" for job, one in versions.items()}
-    if len(set(installed.values())) > 1:
-        raise VariesError(installed)
-    return installed[step.scope.jobs[0]]
-
-
-def _take_language(
-    step: ActionStep, language: str, versions: Mapping[int, str], *, is_installed_by_script: bool
-) -> None:
-    """Give the job the official image of `language` if there is one, and otherwise the tool from conda-forge."""
-    default = _RUNNER_VERSIONS.get(language, "")
-    if language in OFFICIAL_IMAGES:
-        images = {job: official_image(language, one) for job, one in versions.items()}
-        _record_version(step, language, images, is_image=True)
-    elif is_installed_by_script:  # the script uses the default version to install the requested one
-        _take_tool(step, language, dict.fromkeys(versions, default))
-    else:
-        _take_tool(step, language, {job: one or default for job, one in versions.items()})
-
-
-def _install_script(step: ActionStep, language: str, script_version: str) -> str:
-    """Return the script that installs a version that conda-forge lacks, and tell the user about it."""
-    _, script, how = _INSTALLED[language]
-    step.say(f"'{script_version}' is not on conda-forge, so {how}")
-    return script.format(script_version.removesuffix("-dev").replace("-", ""))  # uv writes pypy-3.10 as pypy3.10
-
-
-def _requested_versions(step: ActionStep, language: str, files: tuple[str, ...]) -> Mapping[int, str]:
-    """Return the version of `language` for each matrix job, from the step or else from the repository's files.
-
-    The version is "" if none of them names one.
-    """
-    versions = step.scope.texts(step.source(f"{language}-version"))
-    file = step.text(f"{language}-version-file")
-    read = step.job.conversion.read
-    named = versions[step.scope.jobs[0]]
-    if named in {*files, "default"}:  # setup-ruby takes a file name as the version, or "default" to search `files`
-        versions = dict.fromkeys(versions, "")
-        file = named.removeprefix("default")  # "default" names no file, so one is looked for below
-    if not any(versions.values()):
-        file = file or next((one for one in files if read(one)), "")
-        if file:
-            versions = dict.fromkeys(versions, version_in(file, read(file), language))
-            step.say(f"the version was copied from {shortened(file)}")
-    if not any(versions.values()) and language in {"go", "ruby"}:
-        versions = dict.fromkeys(versions, version_of(language, read))
-    return versions
-
-
-def _python(step: ActionStep) -> str:
-    script = _set_up(step, "python", ".python-version")
-    if script or not step.id:
-        return script
-    # Later steps can read the action's output `python-version` through the step's id.
-    variable = output_variable_of(step.id, "python-version")
-    step.provide({"python-version": running_variable(variable)})
-    return f'python -V | cut -d" " -f2 >"$PISTAGE_ENV/{variable}"\n'
-
-
-def _go(step: ActionStep) -> str:
-    # With GOTOOLCHAIN=auto, Go downloads the release that a module asks for. From v6 on, the action prevents this if
-    # `go-version` names a specific release.
-    action_fixes_version = "go-version" in step.given and not re.match(r"v[1-5]\b", step.version)
-    script = _set_up(step, "go")
-    is_specific = any(version not in {"*", "1"} for version in step.job.tools["go"].values())
-    is_fixed = action_fixes_version and is_specific
-    if not (is_fixed or script or "gotoolchain" in step.job.contexts.env):
-        step.job.task.setdefault("env", {})["GOTOOLCHAIN"] = "auto"
-    return script
-
-
-def _node(step: ActionStep) -> str:
-    step.ignore("always-auth")
-    _set_up(step, "node")
-    if not (registry := step.text("registry-url").rstrip("/")):
-        return ""
-    if not re.fullmatch(r"https?://[\w./:-]+", registry):
-        raise NotConvertedError("write 'registry-url' to ~/.npmrc in a script")
-    # An .npmrc line such as //registry.npmjs.org/:_authToken=${NODE_AUTH_TOKEN}
-    token = f"'{registry.partition(':')[2]}/:_authToken=${{NODE_AUTH_TOKEN}}'"
-    # The variable must be set for npm to read the file. A step's own NODE_AUTH_TOKEN replaces this one.
-    default = '[ "$NODE_AUTH_TOKEN" ] || echo NODE_AUTH_TOKEN=unset >>"$GITHUB_ENV"'
-    return f"printf '%s\\n' registry={registry}/ {token} >>~/.npmrc\n{default}\n"
-
-
-def _java(step: ActionStep) -> None:
-    step.ignore("distribution", "the JDK is the OpenJDK of conda-forge")
-    if step.given.get("java-package") == "jdk":
-        step.source("java-package")
-    _set_up(step, "java")
-    # GitHub's runners have Maven installed, so workflows use it without setting it up.
-    step.job.tools.setdefault("maven", dict.fromkeys(step.job.scope.jobs, "3"))
-
-
-def _ruby(step: ActionStep) -> str:
-    step.ignore("cache-version")
-    directory = step.text("working-directory")
-    _set_up(step, "ruby", *(posixpath.join(directory, one) for one in (".ruby-version", ".tool-versions")))
-    if step.given.get("bundler") in {"default", "Gemfile.lock"}:  # Bundler switches to the locked version itself
-        step.source("bundler")
-    if step.text("bundler-cache") != "true":
-        return ""
-    cache_downloads(step, "bundler")
-    script = f'cd "{step.word(directory)}"\n' if directory else ""
-    # The action fails if the lock file is out of date.
-    return script + '[ ! -f "${BUNDLE_GEMFILE:-Gemfile}.lock" ] || export BUNDLE_FROZEN=true\nbundle install\n'
-
-
-def _php(step: ActionStep) -> str:
-    _set_up(step, "php", ".php-version")
-    # A coverage driver, such as xdebug, is an extension too. `:name` disables one extension, and `none` all of them.
-    names = re.findall(r"[^\s,]+", f"{step.text('extensions')} {step.text('coverage').replace('none', '')}")
-    disabled = [one for one in names if one == "none" or one.startswith(":")]
-    tools = step.text("tools")
-    if disabled:
-        step.say(f"'{' '.join(disabled)}' disables no extension of the image")
-    for name in names:
-        if not re.fullmatch(r":?[\w.-]+", name):
-            raise NotConvertedError(f"write the command that installs {shortened(name)}")
-    packages = _composer_packages(tools)
-    extensions = php_extensions([one for one in names if one not in disabled])
-    lines = [f"sudo install-php-extensions {extensions}"] if extensions else []
-    lines += _php_ini_commands(step, has_xdebug="xdebug" in names)
-    if packages:
-        lines += [
-            f"composer global require {' '.join(packages)}",
-            'composer global config bin-dir --absolute >>"$GITHUB_PATH"',
-        ]
-    return "".join(f"{line}\n" for line in lines)
-
-
-def _php_ini_commands(step: ActionStep, *, has_xdebug: bool) -> list[str]:
-    """Return the commands that apply the inputs `ini-file` and `ini-values` of `setup-php`."""
-    commands = []
-    if (preset := step.text("ini-file")) in {"development", "production"}:
-        commands.append(f'cp "$PHP_INI_DIR/php.ini-{preset}" "$PHP_INI_DIR/php.ini"')
-    settings = step.lines("ini-values", ",\n")
-    if has_xdebug:
-        settings.append("xdebug.mode=coverage")
-    return commands + [f'echo "{step.word(one)}" >>"$PHP_INI_DIR/conf.d/runner.ini"' for one in settings]
-
-
-def _composer_packages(tools: str) -> list[str]:
-    """Return the Composer packages for the input `tools` of `setup-php`, such as `phpstan:1.10, pecl`."""
-    packages = []
-    for tool in re.findall(r"[^\s,]+", tools):
-        name, _, version = tool.partition(":")
-        if name in {"composer", "pecl", "phpize", "php-config", "none"} and version != "v1":
-            continue  # there is nothing to install; `composer:v1` is an exception, and is rejected below
-        if name not in _PHP_TOOLS or not re.fullmatch(r"[\w.]*", version):
-            raise NotConvertedError(f"write the command that installs {shortened(name)}")
-        constraint = f":^{version.lstrip('v')}" if version else ""
-        packages.append(_PHP_TOOLS[name] + constraint)
-    return packages
-
-
-def _beam(step: ActionStep) -> str:
-    step.ignore("version-type github-token")
-    elixir, otp = (step.scope.texts(step.source(f"{name}-version")) for name in ("elixir", "otp"))
-    if file := step.text("version-file"):
-        text = step.job.conversion.read(file)
-        elixir, otp = (dict.fromkeys(otp, version_in(file, text, name)) for name in ("elixir", "erlang"))
-    # An image's tag ends with OTP's two-digit major version, as in `-otp-27`.
-    if not all(re.match(r"\d\d\b", one) for one in otp.values()):
-        raise NotConvertedError("no official image is known for this version of OTP: set 'image'")
-    images = {job: official_image("elixir", one.partition("-otp")[0]) for job, one in elixir.items()}
-    _record_version(step, "elixir", {job: f"{images[job]}-otp-{one[:2]}" for job, one in otp.items()}, is_image=True)
-    return "mix local.hex --force\nmix local.rebar --force\n"
-
-
-def _rust(step: ActionStep, default: str = "") -> str:
-    """Set up Rust from conda-forge if that is enough. Otherwise use the official image, and return a rustup script.
-
-    The action's own version can name the toolchain, as in `dtolnay/rust-toolchain@stable`.
-
-    `rust_channel` returns the version that the repository's toolchain file selects, or its second argument if there is
-    no such file.
-    """
-    toolchain = step.source("toolchain") or default or step.version
-    term = step.scope.term(toolchain)
-    # The toolchain of each matrix job. If it is known only during the run, rustup is left to check it.
-    names = term.texts.values() if isinstance(term, KnownTerm) else []
-    step.provide({"name": term} if step.is_unconditional else {})  # a step that is skipped sets no output
-    if not all(re.fullmatch(r"stable|beta|nightly[\d-]*|1\.[\d.]+", one) for one in names):
-        raise NotConvertedError(f"this toolchain is not converted: install it with rustup in the image {RUST_IMAGE}")
-    options = {"--component": step.text("components"), "--target": f"{step.text('targets')},{step.text('target')}"}
-    # For example, " --component clippy --target wasm32-wasip1".
-    extras = "".join(f" {flag} {one}" for flag, text in options.items() for one in re.findall(r"[\w.-]+", text))
-    if isinstance(term, KnownTerm) and not _needs_rustup(step, list(names), extras):
-        _take_tool(step, "rust", {job: rust_channel(step.job, one) for job, one in term.texts.items()})
-        return ""
-    _record_version(step, "rust", dict.fromkeys(step.job.scope.jobs, RUST_IMAGE), is_image=True)
-    return _rustup_script(toolchain, list(names), extras)
-
-
-def _rustup_script(toolchain: str, names: list[str], extras: str) -> str:
-    """Return the script that installs a toolchain with the options `extras`, and makes it the default.
-
-    `toolchain` may be an expression such as `${{ matrix.rust }}`. `names` are its values in the matrix jobs, if known.
-    """
-    install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{extras}\n"
-    components = "rustup component add --toolchain stable clippy rustfmt\n"  # preinstalled on GitHub's runners
-    if len(set(names)) > 1:  # only the matrix jobs with the stable toolchain get them
-        components = f'[ "{toolchain}" != stable ] || {components}'
-    return f"{install}{components if 'stable' in names else ''}rustup default {toolchain}\n"
-
-
-def _needs_rustup(step: ActionStep, toolchains: list[str], options: str) -> bool:
-    """Return whether the job needs rustup, because conda-forge's Rust is not enough.
-
-    conda-forge provides a single stable toolchain with Clippy and rustfmt. `options` are the `--component` and
-    `--target` options that rustup would get.
-    """
-    job = step.job
-    has_toolchain_file = _has_toolchain_file(step)
-    # Either an earlier step has set up Rust, or a later step mentions the word "toolchain".
-    may_have_other_toolchain = "rust" in job.set_up or job.is_read_later("toolchain")
-    if may_have_other_toolchain or not step.is_unconditional:
-        return True
-    file_needs_rustup = rust_channel(job, default="*") == ""  # "" is a toolchain that only rustup can install
-    if file_needs_rustup or (has_toolchain_file and len(set(toolchains)) > 1):
-        return True
-    is_stable = all(re.fullmatch(r"stable|1\.[\d.]+", one) for one in toolchains)
-    other_options = re.sub(r" --component (?:clippy|rustfmt)", "", options)
-    if not is_stable or other_options:
-        return True
-    return USES_RUSTUP.search("\n".join([*job.scripts, job.later_scripts()])) is not None
-
-
-def _has_toolchain_file(step: ActionStep) -> bool:
-    return rust_channel(step.job, default="none") != "none"  # the default is returned only without such a file
-
-
-def _rust_of_actions_rs(step: ActionStep) -> str:
-    step.ignore("profile")
-    selects_toolchain = "true" in [step.text("override"), step.text("default")]
-    if not selects_toolchain and step.given.get("toolchain") != "stable":
-        raise NotConvertedError("without 'override' it only installs a toolchain: write rustup toolchain install")
-    return _rust(step, "stable")
-
-
-def _rust_with_flags(step: ActionStep) -> str:
-    step.ignore("matcher cache-on-failure cache-key cache-shared-key")
-    has_cache = step.text("cache") != "false"
-    flags = step.word(step.given.pop("rustflags", "-D warnings"))
-    override = 'rustup override set "$(rustup default | cut -d" " -f1)"\n' if "toolchain" in step.given else ""
-    if override and _has_toolchain_file(step):
-        # Only rustup can override the repository's toolchain file. A script that calls it makes `_rust` choose rustup.
-        step.job.scripts.append(override)
-    script = _rust(step, "stable")
-    cache_downloads(step, "cargo" if has_cache else "")
-    if script:  # rustup is used
-        script += override
-    if flags:
-        script += f'echo "RUSTFLAGS=${{RUSTFLAGS-{flags}}}" >>"$GITHUB_ENV"\n'
-    return script
+# --- package managers and build tools ---
 
 
 def _install_crates(step: ActionStep) -> str:
@@ -567,6 +138,29 @@ def _requirement(package: str, sign: str, version: str) -> str:
     return package if version in {"", "latest"} else f"{package}{sign}{version}"
 
 
+def _gradle(step: ActionStep) -> str:
+    step.ignore("cache-read-only cache-cleanup gradle-home-cache-cleanup cache-encryption-key add-job-summary")
+    step.say("the checksum of the Gradle wrapper is not validated")
+    cache_downloads(step, "" if step.text("cache-disabled") == "true" else "gradle")
+    has_own_version = step.given.get("gradle-version", "wrapper") != "wrapper"
+    if has_own_version:
+        take_program(step, "gradle", "gradle-version")
+    step.source("gradle-version")  # marks the input as handled
+    return (
+        filled(step, f"{'gradle' if has_own_version else './gradlew'} <arguments>") if "arguments" in step.given else ""
+    )
+
+
+def _composer(step: ActionStep) -> str:
+    step.ignore("ignore-cache custom-cache-key custom-cache-suffix")
+    commands = {"locked": "install", "highest": "update", "lowest": "update --prefer-lowest --prefer-stable"}
+    command = commands.get(step.text("dependency-versions"), "install")
+    return filled(step, f"<working-directory?cd >\ncomposer {command} --no-interaction <composer-options:>")
+
+
+# --- linters, scanners and release tools ---
+
+
 def _golangci_lint(step: ActionStep) -> str:
     step.ignore("skip-cache skip-pkg-cache skip-build-cache install-mode github-token skip-save-cache")
     step.ignore("only-new-issues", "all issues are reported; for new ones only, pass --new-from-rev")
@@ -585,17 +179,17 @@ def _golangci_lint(step: ActionStep) -> str:
 
 
 def _govulncheck(step: ActionStep) -> str:
-    step.given["go-version"] = step.source("go-version-input")  # the input name that `_set_up` reads
+    step.given["go-version"] = step.source("go-version-input")  # the input name that `set_up_language` reads
     if step.text("repo-checkout") != "false":
         step.job.has_checkout = True
         step.job.task.setdefault("checkout", {})
     install = "GOTOOLCHAIN=auto go install golang.org/x/vuln/cmd/govulncheck@latest"
-    return _set_up(step, "go") + filled(step, f"{install}\ngovulncheck -C <work-dir:.> <go-package:./...>")
+    return set_up_language(step, "go") + filled(step, f"{install}\ngovulncheck -C <work-dir:.> <go-package:./...>")
 
 
 def _trivy(step: ActionStep) -> str:
     step.ignore("cache cache-dir hide-progress")
-    _take_program(step, "trivy")
+    take_program(step, "trivy")
     if step.given.get("format") == "sarif":
         step.ignore("format output", "nothing here shows a SARIF file, so the findings go to the log")
     # `names` maps the action's inputs to Trivy's options.
@@ -611,7 +205,7 @@ def _trivy(step: ActionStep) -> str:
 def _goreleaser(step: ActionStep) -> str:
     if step.text("distribution") not in {"", "goreleaser"}:
         raise NotConvertedError("only the free distribution is converted: write the commands that install this one")
-    _take_program(step, "goreleaser")
+    take_program(step, "goreleaser")
     config = "".join(step.job.conversion.read(f".goreleaser.{ending}") or "" for ending in ("yml", "yaml"))
     step.job.has_docker_setup |= re.search(r"(?m)^dockers(?:_v2)?:", config) is not None
     step.need("go")
@@ -626,22 +220,7 @@ def _hadolint(step: ActionStep) -> str:
     return filled(step, f"{install}\n/tmp/hadolint {options} <dockerfile:Dockerfile>")
 
 
-def _gradle(step: ActionStep) -> str:
-    step.ignore("cache-read-only cache-cleanup gradle-home-cache-cleanup cache-encryption-key add-job-summary")
-    step.say("the checksum of the Gradle wrapper is not validated")
-    cache_downloads(step, "" if step.text("cache-disabled") == "true" else "gradle")
-    has_own = step.given.get("gradle-version", "wrapper") != "wrapper"
-    if has_own:
-        _take_program(step, "gradle", "gradle-version")
-    step.source("gradle-version")
-    return filled(step, f"{'gradle' if has_own else './gradlew'} <arguments>") if "arguments" in step.given else ""
-
-
-def _composer(step: ActionStep) -> str:
-    step.ignore("ignore-cache custom-cache-key custom-cache-suffix")
-    commands = {"locked": "install", "highest": "update", "lowest": "update --prefer-lowest --prefer-stable"}
-    command = commands.get(step.text("dependency-versions"), "install")
-    return filled(step, f"<working-directory?cd >\ncomposer {command} --no-interaction <composer-options:>")
+# --- actions that need no script ---
 
 
 def _never_skip(step: ActionStep) -> None:
@@ -658,21 +237,21 @@ def _junit(step: ActionStep, key: str, default: str = "") -> None:
 
 
 ACTIONS: Final[Mapping[str, ActionConverter]] = {
-    "actions/checkout": _checkout,
-    "actions/setup-python": _python,
-    "actions/setup-node": _node,
-    "actions/setup-dotnet": partial(_set_up, language="dotnet"),
-    "actions/setup-go": _go,
-    "actions/setup-java": _java,
-    "ruby/setup-ruby": _ruby,
-    "shivammathur/setup-php": _php,
-    "erlef/setup-beam": _beam,
+    "actions/checkout": convert_checkout,
+    "actions/setup-python": set_up_python,
+    "actions/setup-node": set_up_node,
+    "actions/setup-dotnet": partial(set_up_language, language="dotnet"),
+    "actions/setup-go": set_up_go,
+    "actions/setup-java": set_up_java,
+    "ruby/setup-ruby": set_up_ruby,
+    "shivammathur/setup-php": set_up_php,
+    "erlef/setup-beam": set_up_beam,
     "oven-sh/setup-bun": _bun,
-    "denoland/setup-deno": partial(_take_program, name="deno", key="deno-version"),
-    "azure/setup-helm": partial(_take_program, name="helm"),
-    "dtolnay/rust-toolchain": _rust,
-    "actions-rs/toolchain": _rust_of_actions_rs,
-    "actions-rust-lang/setup-rust-toolchain": _rust_with_flags,
+    "denoland/setup-deno": partial(take_program, name="deno", key="deno-version"),
+    "azure/setup-helm": partial(take_program, name="helm"),
+    "dtolnay/rust-toolchain": set_up_rust,
+    "actions-rs/toolchain": set_up_rust_of_actions_rs,
+    "actions-rust-lang/setup-rust-toolchain": set_up_rust_with_flags,
     "taiki-e/install-action": _install_crates,
     "astral-sh/setup-uv": _uv,
     "pnpm/action-setup": _pnpm,

@@ -1,47 +1,24 @@
 """Converts the jobs of a GitHub Actions workflow to tasks, in dependency order.
 
-A task is built as a `Draft`, a dict with the keys of the generated file. `scope.step` is the draft being filled,
-which at this level is the task. A "gate" is a task that does no work, so that others can depend on its condition.
+A job with `steps` becomes a task with steps. A job with `uses` becomes a task that calls the converted workflow. A job
+that can never run, or has no work left, is dropped. A "gate" is a task that does no work, so that others can depend on
+its condition.
 
-`with conversion.attempt(draft, ...)` catches a `NotConvertedError`, and records it under the draft's key `todo`. The
-code then continues after the block. `conversion.drop` and `conversion.change` only add a remark for the user.
-`conversion.has_idle_jobs` notes that a job was dropped for lack of an agent or an event, although it has work.
-
-Of the matrix `os: [windows-latest, ubuntu-latest]`, only the second matrix job is kept. Then:
-
-- `contexts.legs` has one "leg", which holds that job's values on GitHub.
-- `contexts.positions` is [1], the job's index on GitHub.
-- `scope.jobs` is [0], its index after conversion.
-- `scope.rows` has its values for the task, and `scope.rows.written()` gives the task's `matrix`.
-
-A `WorkflowCall` is one conversion of a called workflow. It starts with what the caller provides. The conversion adds
-`draft`, the new pipeline file, and `task`, the calling task with its parameters (`with`) and artifacts (`files`).
-
-A `JobCondition` says when a job runs. For a job with `needs: test`, where `test` in turn needs `build`:
-
-- `events` holds the GitHub events in which the job may run.
-- `keyword` is the keyword of the task's `when`: "success", "failure" or "always".
-- `exact` is a Pistage expression for whether the job runs, given any states of the earlier tasks. The constants are
-  "true" and "false".
-- `waits` holds the tasks that `needs` must list, normally just `test`. `earlier` has all before it, so `build` too.
-- `values` is GitHub's `needs` context, for the job's expressions.
-
-A `Term` is the value of a GitHub expression. Only a running script knows the value of a `RunningTerm`. Any other term
-can be "planned", which means written as a Pistage expression.
-
-`conversion.spend` charges work to a budget, which stops the conversion of a file that expands without limit.
+A task is built as a `Draft`, a dict with the keys of the generated file. What cannot be converted raises
+`NotConvertedError`. `with conversion.attempt(draft, ...)` catches that, records it under the draft's key `todo`, and
+continues after the block. `conversion.drop` and `conversion.change` only add a remark for the user. `conversion.spend`
+charges work to a budget, which stops the conversion of a file that expands without limit.
 """
 
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from itertools import count, groupby
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from pistage.core.values.nodes import ListNode, MapNode, Node, shortened, text_values
 from pistage.importers.conversion import (
@@ -53,9 +30,7 @@ from pistage.importers.conversion import (
     as_mapping,
     as_text,
     as_texts,
-    atom,
     both,
-    escaped,
     health_of,
 )
 from pistage.importers.github.calls import (
@@ -69,17 +44,10 @@ from pistage.importers.github.calls import (
 )
 from pistage.importers.github.contexts import EVENT_NAMES, WorkflowContexts
 from pistage.importers.github.drafts import JobDraft, UploadedArtifact
-from pistage.importers.github.expressions import (
-    ExpressionScope,
-    RunningTerm,
-    Term,
-    VariesError,
-    planned_condition,
-    planned_text,
-)
+from pistage.importers.github.expressions import ExpressionScope, Term, VariesError, planned_condition
 from pistage.importers.github.gates import gate_steps
-from pistage.importers.github.images import image_of_runner
 from pistage.importers.github.inlining import PROBLEM, composite_steps, inlined_job, with_outcomes
+from pistage.importers.github.job_outputs import add_outputs, constant_outputs, output_name
 from pistage.importers.github.matrix import legs_in, row_of
 from pistage.importers.github.results import (
     ConvertedJob,
@@ -90,25 +58,34 @@ from pistage.importers.github.results import (
     dropped_job,
     task_reference,
 )
+from pistage.importers.github.runs_on import runners_of
 from pistage.importers.github.secrets import make_secrets_optional, needs_its_secrets, note_shared_secrets
+from pistage.importers.github.service_options import service_keys_of
 from pistage.importers.github.steps import add_steps, minutes_in
 from pistage.importers.github.tokens import request_tokens
 from pistage.importers.github.toolchains import finish_task
 from pistage.importers.matrix_rows import MatrixRows
 from pistage.importers.writer import ORIGINAL
-from pistage.value import Mutable, field, replace
+from pistage.value import Frozen, Mutable, field, replace
 
 # The keys of every gate. Its step is skipped, so that it does not count as the work of a local run.
 _GATE: Final = {"image": "alpine:3", "checkout": False, "steps": [{"when": False, "run": "true"}]}
 _CALL_KEYS: Final = ("name", "needs", "if", "uses", "with", "secrets", "strategy", "permissions", "concurrency")
-_SERVICE_KEY_BY_OPTION: Final = {"--user": "user", "--shm-size": "shm_size"}
 
 
-class _Runner(NamedTuple):
-    """What replaces the `runs-on` runner of one matrix job."""
+class _Job(Frozen):
+    """A job of the workflow, with what is needed to convert it."""
 
-    image: str
-    architecture: str
+    name: str
+    node: MapNode
+    scope: ExpressionScope  # evaluates the job's expressions
+    contexts: WorkflowContexts  # what those expressions can read, such as `matrix` and `needs`
+    condition: JobCondition  # when the job runs, and which tasks come before it
+
+    @property
+    def task(self) -> Draft:
+        """Return the task that is being built. A scope calls the draft that it fills its `step`."""
+        return self.scope.step
 
 
 class WorkflowJobs(Mutable):
@@ -131,9 +108,9 @@ class WorkflowJobs(Mutable):
     def convert(self, jobs: MapNode, start: JobCondition) -> dict[str, ConvertedJob]:
         """Convert `jobs`, which run only if `start` holds, and add them to `tasks`."""
         needs = {name: as_texts(as_mapping(job).get("needs")) for name, job in jobs.entries.items()}
-        done: dict[str, ConvertedJob] = {}
+        converted: dict[str, ConvertedJob] = {}
         ancestors: dict[str, dict[str, None]] = {}  # each job's direct and indirect dependencies, as an ordered set
-        for name in _in_order(needs):
+        for name in _in_dependency_order(needs):
             ancestors[name] = {}
             for need in needs[name]:
                 ancestors[name].update(ancestors[need])
@@ -143,8 +120,8 @@ class WorkflowJobs(Mutable):
             task = dict[str, Any]()
             contexts = replace(self.contexts, at=node, steps={}, ports={})
             scope = ExpressionScope(conversion=self.conversion, look_up=contexts.look_up, step=task)
-            direct = {one: done[one] for one in needs[name]}
-            earlier = [done[one] for one in ancestors[name]]
+            direct = {need: converted[need] for need in needs[name]}
+            earlier = [converted[ancestor] for ancestor in ancestors[name]]
             convert_if = partial(
                 condition_of, scope=scope, contexts=contexts, needs=direct, earlier=earlier, caller=start
             )
@@ -152,22 +129,24 @@ class WorkflowJobs(Mutable):
             with self.conversion.attempt(task, node.keys.get("if", node), "if"):
                 condition = convert_if(as_text(node.get("if")))
             is_call_needed = self.call and self.call.is_needed  # a job of the calling workflow needs this whole one
-            if is_call_needed or any(name in some for some in needs.values()):
+            if is_call_needed or any(name in names for names in needs.values()):
                 self.needed.add(name)
             # A task that runs only after a failure would block its dependents when it is skipped.
             if condition.keyword == "failure" and name in self.needed:
                 condition = replace(condition, keyword="always")
             contexts.values = {**contexts.values, **condition.values}
-            done[name] = self._add(name, node, scope, contexts, condition)
-        return done
+            converted[name] = self._add_job(
+                _Job(name=name, node=node, scope=scope, contexts=contexts, condition=condition)
+            )
+        return converted
 
     def add_gate(self, name: str, keys: Draft) -> str:
         """Add a task that does no work, but decides whether others run. Return its name."""
-        name = self._unique(name)
+        name = self._reserve_name(name)
         self.tasks[name] = _GATE | keys
         return name
 
-    def _unique(self, name: str) -> str:
+    def _reserve_name(self, name: str) -> str:
         """Reserve and return a valid task name: at most the last 55 characters of `name`, plus a number if needed."""
         stem = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII)[-55:].strip("-")
         name = stem
@@ -177,139 +156,51 @@ class WorkflowJobs(Mutable):
         self.taken.add(name)
         return name
 
-    def _add(
-        self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
-    ) -> ConvertedJob:
+    def _add_job(self, job: _Job) -> ConvertedJob:
         """Convert one job and add its task, unless the job can never run or has no work left."""
-        task = scope.step
-        source = shortened(getattr(node.get("if"), "text", ""))
-        if condition.is_impossible and "todo" not in task:
-            why = f"'if: {source}' or the condition of an earlier job" if source else "the condition of an earlier job"
-            self.conversion.drop(node, f"the job '{shortened(name)}' can never run: {why} is false for these events")
-            self.conversion.has_idle_jobs = True
-            return dropped_job(condition)
-        if condition.keyword != "success" and "cancelled" in source:
-            self.conversion.change(node, f"'{source}': cancelled() is true only if an earlier task was cancelled")
-        with self.conversion.attempt(task, node, name):
-            if "uses" in node.entries:
-                return self._call(name, node, scope, contexts, condition)
-            node, condition = self._inlined(node, contexts, condition)
-            outputs_without_task = self._convert(name, node, scope, contexts, condition)
+        task = job.task
+        if_text = shortened(getattr(job.node.get("if"), "text", ""))
+        if job.condition.is_impossible and "todo" not in task:
+            why = "the condition of an earlier job"
+            if if_text:
+                why = f"'if: {if_text}' or {why}"
+            message = f"the job '{shortened(job.name)}' can never run: {why} is false for these events"
+            self.conversion.drop(job.node, message)
+            self.conversion.has_idle_jobs = True  # a job with work was dropped for lack of an event or an agent
+            return dropped_job(job.condition)
+        if job.condition.keyword != "success" and "cancelled" in if_text:
+            self.conversion.change(job.node, f"'{if_text}': cancelled() is true only if an earlier task was cancelled")
+        with self.conversion.attempt(task, job.node, job.name):
+            if "uses" in job.node.entries:
+                return self._add_calling_job(job)
+            job = self._inline_actions(job)
+            outputs_without_task = self._fill_task(job)
             if outputs_without_task is not None and "todo" not in task:
                 if self.call and self.call.is_needed:  # a call whose tasks are all skipped would count as skipped
-                    self.tasks[name] = _with_condition(dict(_GATE), condition)
-                return dropped_job(condition, outputs_without_task)
+                    self.tasks[job.name] = _with_condition(dict(_GATE), job.condition)
+                return dropped_job(job.condition, outputs_without_task)
         if "todo" in task:
-            _keep_original(task, node)
-        self.tasks[name] = _with_condition(task, condition)
+            _keep_original(task, job.node)
+        self.tasks[job.name] = _with_condition(task, job.condition)
         # `_with_condition` has searched the text of the task once for each earlier task. Charge for that work.
-        self.conversion.spend(len(repr(task)) * len(condition.earlier) // 10_000)
-        declared = () if task.get("matrix") else task.get("outputs", ())
-        return converted_task(name, condition, may_fail=bool(task.get("may_fail")), outputs=declared)
+        self.conversion.spend(len(repr(task)) * len(job.condition.earlier) // 10_000)
+        outputs = () if task.get("matrix") else task.get("outputs", ())
+        return converted_task(job.name, job.condition, may_fail=bool(task.get("may_fail")), outputs=outputs)
 
-    def _sources(self, condition: JobCondition) -> list[str]:
+    def _artifact_sources(self, condition: JobCondition) -> list[str]:
         """Return the tasks whose artifacts a job can download, including those of a caller."""
         # In a called workflow, the caller's job `build` is named `caller.build`. `OUTER` is that prefix.
         of_caller = [one.job for one in self.uploads if one.job.startswith(OUTER)]
         return [*condition.earlier, *of_caller]
 
-    def _call(
-        self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
-    ) -> ConvertedJob:
-        """Convert a job that calls a local workflow.
+    # --- jobs with `steps` ---
 
-        The workflow is first converted once for all matrix jobs (`shared`), with its inputs as parameters. If that
-        fails or leaves todos, the workflow is converted again for each matrix job (`separate`), with the job's values
-        written into the file (`is_fixed`). The separate calls are used if `shared` failed, or if each of them has fewer
-        todos than `shared`.
-        """
-        if "todo" in scope.step:
-            raise NotConvertedError("its workflow is converted only if its condition is: change that, and import again")
-        call_keys = as_mapping(node, *_CALL_KEYS)
-        strategy = as_mapping(call_keys.get("strategy"), "matrix", "fail-fast", "max-parallel")
-        legs = contexts.legs = legs_in(strategy.get("matrix"), scope)
-        contexts.positions = range(len(legs))
-        matrix_scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in legs]), jobs=range(len(legs)))
-        drop_concurrency(self.conversion, node, has_environment=False)
-        given = self._given_to_callee(name, node, contexts, condition)
-        convert = partial(converted_callee, node, convert=self.convert_called)
-        shared = None
-        with suppress(VariesError):
-            shared = convert(matrix_scope, given, is_fixed=False)
-        if shared is None or todos_in(shared.conversion):
-            given.events = condition.events  # unlike the shared conversion, these allow only the calling job's events
-            separate = [convert(replace(matrix_scope, jobs=[job]), given, is_fixed=True) for job in matrix_scope.jobs]
-            if shared is None or max(map(_todo_count, separate)) < _todo_count(shared):
-                return self._add_separate_calls(name, separate, node, scope, condition, rows=matrix_scope.rows)
-        shared.task["matrix"] = matrix_scope.rows.written()
-        _set_limits(shared.task, matrix_scope, strategy)
-        return self._add_call(name, shared, node, scope, condition)
-
-    def _given_to_callee(
-        self, name: str, node: MapNode, contexts: WorkflowContexts, condition: JobCondition
-    ) -> WorkflowCall:
-        """Collect what a called workflow gets from the job `name` that calls it."""
-        # The called workflow sees the caller's `github` context, except for `github.event.inputs`.
-        of_event = {key: one for key, one in contexts.values.items() if re.match(r"github\.(?!event\.inputs)", key)}
-        return WorkflowCall(
-            contexts=WorkflowContexts(at=node, workflow=contexts.workflow, values=of_event),
-            events=condition.events.union(EVENT_NAMES),  # the shared conversion allows every event
-            permissions=node.get("permissions") or self.workflow.get("permissions"),
-            uploads=[one for one in self.uploads if one.job in self._sources(condition)],
-            chain=self.call.chain if self.call else (),
-            is_needed=name in self.needed,
-        )
-
-    def _add_separate_calls(
-        self,
-        name: str,
-        calls: list[WorkflowCall],
-        node: MapNode,
-        scope: ExpressionScope,
-        condition: JobCondition,
-        *,
-        rows: MatrixRows,
-    ) -> ConvertedJob:
-        """Add one calling task for each matrix job. Several tasks are named after their values, as in `test-linux`."""
-        if len(calls) == 1:
-            return self._add_call(name, calls[0], node, scope, condition)
-        self.conversion.change(node, f"'{shortened(name)}': each matrix job is a call, without 'strategy'")
-        task_names = [self._unique("-".join([name, *row.values()])) for row in rows.rows]
-        added = [
-            self._add_call(task_name, call, node, scope, condition)
-            for task_name, call in zip(task_names, calls, strict=True)
-        ]
-        return converted_call(condition, added)
-
-    def _add_call(
-        self, name: str, call: WorkflowCall, at: Node, scope: ExpressionScope, condition: JobCondition
-    ) -> ConvertedJob:
-        """Add `call.task`, the task that calls the converted workflow `call.draft`, unless that workflow is empty."""
-        is_matrix = bool(call.task.get("matrix"))
-        if not call.draft.get("tasks") and "todo" not in call.draft:
-            self.conversion.drop(at, f"the job '{shortened(name)}': no job of its workflow remains after conversion")
-            self.conversion.has_idle_jobs |= call.conversion.has_idle_jobs
-            return dropped_job(replace(condition, exact="false"))
-        if call.task["files"] and len(call.draft["tasks"]) > 1:
-            self.conversion.change(at, f"'{shortened(name)}': all called tasks get the artifacts, in _downloads/")
-        self.tasks[name] = _with_condition(call.task, condition)
-        self.conversion.called[name] = (call.draft, call.conversion)
-        self.uploads += uploads_of(name, call, is_matrix=is_matrix)
-        # If every called job has a condition, the whole call may be skipped, and later jobs must check for that.
-        # `if_green` lists what must hold for a job to run while no job has failed. `both` joins that list with `and`,
-        # and gives "true" if there is no condition.
-        if all(both(job.condition.if_green) != "true" for job in call.jobs.values()):
-            condition = replace(condition, if_green=(*condition.if_green, f"{task_reference(name)}.state != 'skipped'"))
-        made = converted_task(name, condition, may_fail=False, outputs=())
-        return made if is_matrix else replace(made, outputs=outputs_of(name, call, scope))
-
-    def _inlined(
-        self, node: MapNode, contexts: WorkflowContexts, condition: JobCondition
-    ) -> tuple[MapNode, JobCondition]:
+    def _inline_actions(self, job: _Job) -> _Job:
         """Inline the composite actions of a job, and add a task for each of its path filters."""
+        condition = job.condition
         filters: dict[str, Draft] = {}  # `gate_steps` fills this with the value of `changed` for each filter
         enclosing_actions = ()  # these steps belong to the job itself, and not to a composite action
-        node = inlined_job(node, partial(composite_steps, self.conversion, enclosing_actions))
+        node = inlined_job(job.node, partial(composite_steps, self.conversion, enclosing_actions))
         node = inlined_job(node, partial(gate_steps, self.conversion, as_texts(node.get("needs")), filters))
         defaults = self.defaults | defaults_in(as_mapping(node.get("defaults")))
         node = with_outcomes(node, defaults.get("shell", ""))  # makes `steps.ID.outcome` read an output of that step
@@ -318,57 +209,61 @@ class WorkflowJobs(Mutable):
             for key, one in filters.items()
         }
         states = {f"filters.{key}": f"{task_reference(one)}.state == 'succeeded'" for key, one in gates.items()}
-        contexts.values = {**contexts.values, **{key: planned_condition(one) for key, one in states.items()}}
+        job.contexts.values = {**job.contexts.values, **{key: planned_condition(one) for key, one in states.items()}}
         names = tuple(gates.values())
-        return node, replace(condition, waits=condition.waits + names, earlier=condition.earlier + names)
+        # `waits` are the tasks that `needs` must list, and `earlier` are all tasks before the job.
+        condition = replace(condition, waits=condition.waits + names, earlier=condition.earlier + names)
+        return replace(job, node=node, condition=condition)
 
-    def _convert(
-        self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
-    ) -> dict[str, Term] | None:
-        """Convert one job into the task `scope.step`, and return None.
+    def _fill_task(self, job: _Job) -> dict[str, Term] | None:
+        """Convert a job with `steps` into `job.task`, and return None.
 
         A job without any work on Linux needs no task. For such a job, return the values of its outputs by name.
         """
-        task = scope.step
+        task = job.task
+        node = job.node
+        scope = job.scope
+        contexts = job.contexts
         strategy = as_mapping(node.get("strategy"), "matrix", "fail-fast", "max-parallel")
         if env := self.workflow.get("env"):
             set_variables(env, scope, contexts)
         contexts.legs = legs_in(strategy.get("matrix"), scope)
         contexts.positions = range(len(contexts.legs))
-        runners = self._runners(name, node, replace(scope, jobs=range(len(contexts.legs))))
+        runners = runners_of(self.conversion, job.name, node, replace(scope, jobs=range(len(contexts.legs))))
         if not runners:  # nothing runs on Linux, so the job has neither a task nor outputs
             self.conversion.has_idle_jobs = True
             return {}
-        # Keep only the matrix jobs that run on Linux. `positions` remembers their indexes on GitHub.
-        contexts.legs = [contexts.legs[job] for job in runners]
+        # Keep only the matrix jobs that run on Linux. Of `os: [windows-latest, ubuntu-latest]`, that is the second. Its
+        # values are then the only item of `legs`, `positions` is [1] as on GitHub, and `scope.jobs` is [0].
+        contexts.legs = [contexts.legs[number] for number in runners]
         contexts.positions = list(runners)
         scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in contexts.legs]), jobs=range(len(runners)))
-        job = JobDraft(
-            name=name,
+        draft = JobDraft(
+            name=job.name,
             conversion=self.conversion,
             contexts=contexts,
             scope=scope,
             task=task,
             uploads=self.uploads,
-            earlier=dict.fromkeys(self._sources(condition)),
+            earlier=dict.fromkeys(self._artifact_sources(job.condition)),
             defaults=dict(self.defaults),
-            is_needed=name in self.needed,
+            is_needed=job.name in self.needed,
         )
         task["needs"] = []
         task["steps"] = []
         task["matrix"] = scope.rows.written()
-        self.conversion.apply(node, _rules_for(job, node, strategy), task, hints={})
-        if (outputs := _constant_outputs(job, node, condition)) is not None:
-            self.conversion.drop(node, f"the job '{shortened(name)}': none of its steps remains after conversion")
+        self.conversion.apply(node, _rules_for(draft, node, strategy), task, hints={})
+        if (outputs := constant_outputs(draft, node, job.condition)) is not None:
+            self.conversion.drop(node, f"the job '{shortened(job.name)}': none of its steps remains after conversion")
             return outputs
-        _add_outputs(job, as_mapping(node.get("outputs")))
-        finish_task(job, [runner.image for runner in runners.values()], node)
+        add_outputs(draft, as_mapping(node.get("outputs")))
+        finish_task(draft, [runner.image for runner in runners.values()], node)
         architectures = [runner.architecture for runner in runners.values()]
         if "arm64" in architectures:
             task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
         self._set_tokens_and_secrets(task, node)
         # As on GitHub, the task gets a checkout only if a step asks for one. That step's conversion has set the key.
-        if not job.has_checkout:
+        if not draft.has_checkout:
             task["checkout"] = False
         task["steps"] = task["steps"] or [{"run": "ls"}]  # a harmless placeholder if no step remains
         return None
@@ -382,94 +277,85 @@ class WorkflowJobs(Mutable):
             make_secrets_optional(task)
         note_shared_secrets(task, node, self.conversion)
 
-    def _runners(self, name: str, node: MapNode, scope: ExpressionScope) -> dict[int, _Runner]:
-        """Choose the container image and the architecture that match the `runs-on` runner of each GitHub matrix job.
+    # --- jobs with `uses` ---
 
-        Jobs that do not run on Linux are omitted from the result.
+    def _add_calling_job(self, job: _Job) -> ConvertedJob:
+        """Convert a job that calls a local workflow.
+
+        The workflow is first converted once for all matrix jobs (`shared`), with its inputs as parameters. If that
+        fails or leaves todos, the workflow is converted again for each matrix job (`separate`), with the job's values
+        written into the file (`is_fixed`). The separate calls are used if `shared` failed, or if each of them has fewer
+        todos than `shared`.
         """
-        at = node.keys.get("runs-on", node)
-        # A job keeps this default if its `runs-on` cannot be converted. "" will mark a job that does not run on Linux.
-        images = dict.fromkeys(scope.jobs, "buildpack-deps:noble")
-        labels = dict.fromkeys(scope.jobs, "")
-        with self.conversion.attempt(scope.step, at, "runs-on"):
-            # `runs-on` may list several labels. Each item of `written` has one label's text for every matrix job.
-            written = [scope.texts(one) for one in as_texts(node.get("runs-on"))]
-            labels = {job: ", ".join(one[job] for one in written) for job in scope.jobs}
-            for job, label in labels.items():
-                with self.conversion.attempt(scope.step, at, "runs-on"):
-                    images[job] = image_of_runner(self._standard_runner(label, at)) or ""
-            dropped = dict.fromkeys(labels[job] for job in labels if not images[job])
-            if dropped:
-                self.conversion.drop(at, f"'{shortened(name)}' with runs-on {', '.join(dropped)}: agents run on Linux")
-        runners = {}
-        for job, image in images.items():
-            if image:
-                is_arm = re.search(r"(?i)\b(?:arm|arm64)\b", labels[job])
-                runners[job] = _Runner(image, "arm64" if is_arm else "amd64")
-        return runners
+        if "todo" in job.task:
+            raise NotConvertedError("its workflow is converted only if its condition is: change that, and import again")
+        call_keys = as_mapping(job.node, *_CALL_KEYS)
+        strategy = as_mapping(call_keys.get("strategy"), "matrix", "fail-fast", "max-parallel")
+        legs = job.contexts.legs = legs_in(strategy.get("matrix"), job.scope)
+        job.contexts.positions = range(len(legs))
+        matrix_scope = replace(job.scope, rows=MatrixRows([row_of(leg) for leg in legs]), jobs=range(len(legs)))
+        drop_concurrency(self.conversion, job.node, has_environment=False)
+        call = self._new_call(job)
+        convert = partial(converted_callee, job.node, convert=self.convert_called)
+        shared = None
+        with suppress(VariesError):
+            shared = convert(matrix_scope, call, is_fixed=False)
+        if shared is None or todos_in(shared.conversion):
+            # Unlike the shared conversion, the separate ones allow only the calling job's events.
+            call.events = job.condition.events
+            separate = [
+                convert(replace(matrix_scope, jobs=[number]), call, is_fixed=True) for number in matrix_scope.jobs
+            ]
+            if shared is None or max(map(_todo_count, separate)) < _todo_count(shared):
+                return self._add_separate_calls(job, separate, rows=matrix_scope.rows)
+        shared.task["matrix"] = matrix_scope.rows.written()
+        _set_limits(shared.task, matrix_scope, strategy)
+        return self._add_call(job, job.name, shared)
 
-    def _standard_runner(self, label: str, at: Node) -> str:
-        """Return the standard label for an ARM runner or a larger runner with Ubuntu, and any other label unchanged."""
-        # Examples: `ubuntu-22.04-arm`, `ubuntu-latest-8-cores`, `blacksmith-4vcpu-ubuntu-2204`.
-        size = r"(?:-(?:arm|arm64|x64|\d+(?:-?cores?)?|[sml]|x?large))*"
-        found = re.fullmatch(
-            rf"(?:(?:blacksmith|buildjet)-\d+vcpu-|depot-)?ubuntu-(latest|\d\d\.?04){size}", label.lower()
+    def _new_call(self, job: _Job) -> WorkflowCall:
+        """Collect what a called workflow gets from the job that calls it."""
+        # The called workflow sees the caller's `github` context, except for `github.event.inputs`.
+        of_event = {key: one for key, one in job.contexts.values.items() if re.match(r"github\.(?!event\.inputs)", key)}
+        return WorkflowCall(
+            contexts=WorkflowContexts(at=job.node, workflow=job.contexts.workflow, values=of_event),
+            events=job.condition.events.union(EVENT_NAMES),  # the shared conversion allows every event
+            permissions=job.node.get("permissions") or self.workflow.get("permissions"),
+            uploads=[one for one in self.uploads if one.job in self._artifact_sources(job.condition)],
+            chain=self.call.chain if self.call else (),
+            is_needed=job.name in self.needed,
         )
-        if not found:
-            return label
-        version = re.sub(r"[.]?04$", ".04", found[1])  # `2204` becomes `22.04`
-        standard = f"ubuntu-{version}"
-        if standard != label.lower():
-            self.conversion.change(at, f"'{label}' became any agent, or for ARM an agent with the label arch=arm64")
-        return standard
 
+    def _add_separate_calls(self, job: _Job, calls: list[WorkflowCall], *, rows: MatrixRows) -> ConvertedJob:
+        """Add one calling task for each matrix job. Several tasks are named after their values, as in `test-linux`."""
+        if len(calls) == 1:
+            return self._add_call(job, job.name, calls[0])
+        self.conversion.change(job.node, f"'{shortened(job.name)}': each matrix job is a call, without 'strategy'")
+        task_names = [self._reserve_name("-".join([job.name, *row.values()])) for row in rows.rows]
+        added = [self._add_call(job, task_name, call) for task_name, call in zip(task_names, calls, strict=True)]
+        return converted_call(job.condition, added)
 
-def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
-    """Yield the jobs in the order of the file, except that each job follows its dependencies."""
-    for names in needs.values():
-        for name in names:
-            if name not in needs:
-                raise NotConvertedError(f"there is no job '{shortened(name)}'")
-    sorter = TopologicalSorter(needs)
-    positions = {name: at for at, name in enumerate(needs)}
-    ready = list[str]()
-    try:
-        sorter.prepare()
-    except CycleError:
-        raise NotConvertedError("the jobs have a circular dependency") from None
-    while ready := sorted([*ready, *sorter.get_ready()], key=positions.__getitem__):
-        name = ready.pop(0)
-        yield name
-        sorter.done(name)
-
-
-def _keep_original(task: Draft, node: MapNode) -> None:
-    """Copy a job's source into a task that has todos, for the user to finish.
-
-    The job's outputs are declared too, so that later tasks can still refer to them.
-    """
-    task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
-    output_names = getattr(node.get("outputs"), "entries", ())
-    task["outputs"] = {_output_name(one): {"default": ""} for one in output_names}
-
-
-def _todo_count(call: WorkflowCall) -> int:
-    return len(todos_in(call.conversion))
-
-
-def _with_condition(task: Draft, condition: JobCondition) -> Draft:
-    """Set the `when` and `needs` of a task, which must list every task that its templates read."""
-    task["when"] = condition.when
-    own = task.get("needs", ())
-    text = repr(task)
-    read = (one for one in condition.earlier if _reads_task(text, one))
-    task["needs"] = list(dict.fromkeys([*condition.waits, *own, *read]))
-    return task
-
-
-def _reads_task(text: str, name: str) -> bool:
-    """Return whether `text`, the `repr` of a task, has `.needs.NAME.` or `needs['NAME']`."""
-    return f".needs.{name}." in text or re.search(rf"needs\[\\?'{name}\\?'", text) is not None
+    def _add_call(self, job: _Job, name: str, call: WorkflowCall) -> ConvertedJob:
+        """Add `call.task` as `name`, unless the converted workflow that it calls, `call.draft`, is empty."""
+        condition = job.condition
+        is_matrix = bool(call.task.get("matrix"))
+        if not call.draft.get("tasks") and "todo" not in call.draft:
+            self.conversion.drop(
+                job.node, f"the job '{shortened(name)}': no job of its workflow remains after conversion"
+            )
+            self.conversion.has_idle_jobs |= call.conversion.has_idle_jobs
+            return dropped_job(replace(condition, exact="false"))
+        if call.task["files"] and len(call.draft["tasks"]) > 1:
+            self.conversion.change(job.node, f"'{shortened(name)}': all called tasks get the artifacts, in _downloads/")
+        self.tasks[name] = _with_condition(call.task, condition)
+        self.conversion.called[name] = (call.draft, call.conversion)
+        self.uploads += uploads_of(name, call, is_matrix=is_matrix)
+        # If every called job has a condition, the whole call may be skipped, and later jobs must check for that.
+        # `if_green` lists what must hold for a job to run while no job has failed. `both` joins that list with `and`,
+        # and gives "true" if there is no condition.
+        if all(both(called.condition.if_green) != "true" for called in call.jobs.values()):
+            condition = replace(condition, if_green=(*condition.if_green, f"{task_reference(name)}.state != 'skipped'"))
+        converted = converted_task(name, condition, may_fail=False, outputs=())
+        return converted if is_matrix else replace(converted, outputs=outputs_of(name, call, job.scope))
 
 
 def drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: bool) -> None:
@@ -510,13 +396,64 @@ def drop_permissions(node: Node, conversion: Conversion) -> None:
         conversion.drop(node, "'id-token': for an OIDC token write 'id_tokens', and let its audience trust Pistage")
 
 
+def _in_dependency_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
+    """Yield the jobs in the order of the file, except that each job follows its dependencies."""
+    for names in needs.values():
+        for name in names:
+            if name not in needs:
+                raise NotConvertedError(f"there is no job '{shortened(name)}'")
+    sorter = TopologicalSorter(needs)
+    positions = {name: at for at, name in enumerate(needs)}
+    ready = list[str]()
+    try:
+        sorter.prepare()
+    except CycleError:
+        raise NotConvertedError("the jobs have a circular dependency") from None
+    while ready := sorted([*ready, *sorter.get_ready()], key=positions.__getitem__):
+        name = ready.pop(0)
+        yield name
+        sorter.done(name)
+
+
+def _keep_original(task: Draft, node: MapNode) -> None:
+    """Copy a job's source into a task that has todos, for the user to finish.
+
+    The job's outputs are declared too, so that later tasks can still refer to them.
+    """
+    task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
+    output_names = getattr(node.get("outputs"), "entries", ())
+    task["outputs"] = {output_name(one): {"default": ""} for one in output_names}
+
+
+def _todo_count(call: WorkflowCall) -> int:
+    return len(todos_in(call.conversion))
+
+
+def _with_condition(task: Draft, condition: JobCondition) -> Draft:
+    """Set the `when` and `needs` of a task, which must list every task that its templates read."""
+    task["when"] = condition.when
+    own = task.get("needs", ())
+    text = repr(task)
+    read = (one for one in condition.earlier if _reads_task(text, one))
+    task["needs"] = list(dict.fromkeys([*condition.waits, *own, *read]))
+    return task
+
+
+def _reads_task(text: str, name: str) -> bool:
+    """Return whether `text`, the `repr` of a task, has `.needs.NAME.` or `needs['NAME']`."""
+    return f".needs.{name}." in text or re.search(rf"needs\[\\?'{name}\\?'", text) is not None
+
+
+# --- the keys of a job with `steps` ---
+
+
 def _rules_for(job: JobDraft, keys: MapNode, strategy: MapNode) -> Mapping[str, KeyRule]:
     """Return the rule for each key of a job. The rule is None for the keys that `WorkflowJobs` converts itself."""
     task = job.task
     scope = job.scope
     return {
         **dict.fromkeys(("needs", "if", "runs-on", "permissions", "outputs")),
-        "name": partial(_describe, job),
+        "name": partial(_set_description, job),
         "concurrency": lambda _: drop_concurrency(job.conversion, keys, has_environment="environment" in keys.entries),
         "strategy": lambda _: _set_limits(task, scope, strategy),
         "continue-on-error": partial(_allow_failures, job),
@@ -547,7 +484,7 @@ def _add_steps(job: JobDraft, node: Node) -> None:
             job.task["steps"].append(todo)
 
 
-def _describe(job: JobDraft, node: Node) -> None:
+def _set_description(job: JobDraft, node: Node) -> None:
     if "${{" in as_text(node):
         job.conversion.drop(node, "'name' with an expression: a task is named by its key and its matrix values")
     elif as_text(node).lower() != job.name.lower():
@@ -608,83 +545,10 @@ def _add_services(job: JobDraft, node: Node) -> None:
             container_port = port.rpartition(":")[2]
             job.contexts.ports[f"job.services.{name.lower()}.ports.{container_port}"] = host_port
         options = job.scope.text(as_text(written.get("options")))
-        service |= _options(options, health_of(service["image"]), job, written)
+        service |= service_keys_of(options, health_of(service["image"]), job, written)
         # A host name cannot contain `_`. Renaming the service is safe only for a job without a container, which reaches
         # its services on localhost instead of by name.
         host = name.lower().replace("_", "-")
         if host in job.task.get("services", ()) or ("_" in name and job.language == "container"):
             raise NotConvertedError(f"'{shortened(name)}' is not a host name: rename the service, and import again")
         job.task.setdefault("services", {})[host] = service
-
-
-def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
-    """Convert the `docker create` options of a GitHub service to the keys of a Pistage service."""
-    words = _option_words(text)
-    made: Draft = {"health": health} if health else {}
-    # Options and values alternate. A last option without a value gets "".
-    for option, value in zip(words[::2], [*words[1::2], ""], strict=False):
-        if option == "--health-cmd":
-            # Without a host, these clients would reach the temporary server that the image runs while it initializes
-            # its data.
-            command = re.sub(r"^(pg_isready|mysqladmin)\b(?!.*(?: -h| --host))", r"\1 -h 127.0.0.1", value)
-            made["health"] = escaped(command)
-        elif option.startswith("--health-"):
-            job.conversion.drop(at, "health check timings: a service has 120 s to become healthy")
-        elif option in {"--name", "--label"}:
-            job.conversion.drop(at, f"{option} of a service: a service is named by its key")
-        elif option == "--tmpfs":
-            job.conversion.drop(at, "--tmpfs of a service: it only saves time")
-        elif option in _SERVICE_KEY_BY_OPTION:
-            made[_SERVICE_KEY_BY_OPTION[option]] = value
-        elif option:
-            raise NotConvertedError(f"the option {shortened(option)} of a service is not converted")
-    return made
-
-
-def _option_words(text: str) -> list[str]:
-    """Split a command line into words, and `--option=value` into two. Unbalanced quotes leave it as one word."""
-    try:
-        written = shlex.split(text[:5_000])
-    except ValueError:
-        return [text]
-    words = []
-    for word in written:
-        words += word.split("=", 1) if word.startswith("--") else [word]
-    return words
-
-
-def _constant_outputs(job: JobDraft, node: MapNode, condition: JobCondition) -> dict[str, Term] | None:
-    """Return the outputs of a job that has no work left, so that later tasks can use them directly. Otherwise None."""
-    if job.task["steps"] or job.task.keys() & {"todo", "artifacts", "deploys"}:
-        return None
-    texts = {_output_name(name).lower(): as_text(one) for name, one in as_mapping(node.get("outputs")).entries.items()}
-    terms = {name: job.scope.joined(job.scope.terms(text)) for name, text in texts.items()}
-    needs_script = any(isinstance(one, RunningTerm) for one in terms.values())  # only a running step knows the value
-    if needs_script or (terms and job.task["matrix"]):
-        return None
-    planned = {name: job.scope.planned(one) for name, one in terms.items()}
-    if condition.exact == "true":  # the job always runs
-        return dict(planned)
-    # The job has a condition, so its outputs are empty whenever it would have been skipped. `atom` adds parentheses.
-    return {name: planned_text(f"{atom(one.expression)} if {condition.exact} else ''") for name, one in planned.items()}
-
-
-def _add_outputs(job: JobDraft, node: MapNode) -> None:
-    """Declare the outputs of a job, and add a last step that writes each of them to its file."""
-    scope = replace(job.scope, step={"name": "Set outputs", "when": "always"})
-    words: dict[str, str] = {}  # for each output, the shell word that expands to its value
-    for name, value in node.entries.items():
-        with job.conversion.attempt(job.task, value, f"outputs.{name}"):
-            term = scope.term(as_text(value))
-            if isinstance(term, RunningTerm) and term.is_boolean:
-                scope.step["shell"] = "bash"
-                term = replace(term, word=f"$(shopt -s nocasematch; {term.test} && echo true || echo false)")
-            words[_output_name(name)] = scope.word(term)
-    lines = (f'printf \'%s\\n\' "{word}" >"$PISTAGE_OUTPUTS/{name}"\n' for name, word in words.items())
-    if words:
-        job.task["steps"].append(scope.step | {"run": escaped("".join(lines))})
-    job.task["outputs"] = {name: {"default": ""} for name in words}
-
-
-def _output_name(name: str) -> str:
-    return re.sub(r"\W", "_", name, flags=re.ASCII)

@@ -1,29 +1,18 @@
 """Validation of the parameters passed to a run, or to an action in `with`, against the declared inputs.
 
-A file without `inputs` accepts any parameters. Errors are reported where the value was supplied. An invalid value then
-counts as unknown, so that one mistake causes only one diagnostic.
+A `Scope` holds the parameters that templates can read. Validation turns the scope `given`, as it was supplied, into the
+scope `admitted`, with converted values and defaults. A file without `inputs` accepts any parameters.
 
-A `Scope` holds the parameters that templates can read, as one entry per name. `given` has them as they were supplied.
-`admitted` is the scope after validation, with converted values and defaults.
+An error (`InputFault`) is reported where the value was supplied. The value then counts as unknown, so that one mistake
+causes only one diagnostic.
 
-An input's `domain` describes the values that it accepts. A string input without a list of options is "free text", even
-if it has a pattern, because the pattern may allow shell code. Free text is "open" if it has no pattern and is not
-secret. An entry tracks untrusted text in two ways:
-
-- `input_text` names the free-text input that its value comes from, or is "". For example, after
-  `with: {title: '{{ .message }}'}`, the entry `title` can have the `input_text` "message".
-- `foreign` lists the untrusted ("tainted") strings within its value, such as those from an external contributor.
-
-The `renderer` has the settings of this planning pass; `is_strict` is false in lint. It also collects results for the
-caller: the parameters that a run will need (`needed`), and whether the file reads a date or takes free text.
-
-A "fault" is a validation error, and `fault.at` is the path to the invalid value, starting with the input's name.
-`whose` is a phrase for messages, such as " of the action 'Deploy'". `fuel` limits the total work.
+A string input without a list of options is "free text", even if it has a pattern, because the pattern may allow shell
+code. The checks for script injection need to know which parameters hold such text.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
@@ -42,8 +31,8 @@ from pistage.core.definition.templates.values import Fuel, TemplateError, Value,
 from pistage.core.values.nodes import ListNode, MapNode, Node, Path, SourcePosition, is_null, shortened
 from pistage.value import replace
 
-_GIVEN = Path() / "with"
-_STORED = f"{{{FROM_SECRET}: NAME}}"
+_WITH_PATH = Path() / "with"
+_SECRET_REFERENCE = f"{{{FROM_SECRET}: NAME}}"
 
 
 def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentReport, renderer: Renderer) -> Scope:
@@ -59,20 +48,24 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
     declared = inputs.entries
 
     def on_fault(fault: InputFault) -> None:
-        name = str(fault.at[0]) if fault.at else ""
+        name = str(fault.at[0]) if fault.at else ""  # `at` is the path to the invalid value
         near = declared[name].place if name in declared else inputs.place
-        _report_fault(report, SourcePosition(line=near.line, column=near.column, path=_path(_GIVEN, fault)), fault)
+        _report_fault(
+            report, SourcePosition(line=near.line, column=near.column, path=_path_of(_WITH_PATH, fault)), fault
+        )
 
     is_lint = not renderer.is_strict
     needed = [one for one in declared.values() if one.is_required] if is_lint else []
     renderer.needed.update(dict.fromkeys(one.name for one in needed))
     given = _with_sample_dates(needed, given, renderer)
-    given = _with_times(inputs, given, renderer)
-    admitted = _admitted(inputs, given, renderer.fuel, on_fault, origin="default of the input", later=needed)
+    given = _with_scheduled_defaults(inputs, given, renderer)
+    admitted = _validated_scope(
+        inputs, given, renderer.fuel, on_fault, origin="default of the input", pending_inputs=needed
+    )
     if renderer.keeps_parameters:  # the parameters will be stored as they were supplied
         why = ", but a schedule's parameters are stored where others can read them"
         _refuse_plain_secrets(
-            inputs, given, on_fault, why, f"store it with pistage secret set NAME, and pass {_STORED}"
+            inputs, given, on_fault, why, f"store it with pistage secret set NAME, and pass {_SECRET_REFERENCE}"
         )
     # The warnings about conditions use each input's list of options.
     options = {name: _text_options(one) for name, one in declared.items()}
@@ -80,19 +73,63 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
     return _with_hidden_secrets(inputs, replace(admitted, options=options, open_names=open_names))
 
 
-def _with_sample_dates(needed: list[Input], given: Scope, renderer: Renderer) -> Scope:
-    """In lint, give a sample value to each of the required inputs in `needed` that is a date and has no value.
+def validate_action_inputs(
+    inputs: Inputs | None,
+    given: Scope,
+    renderer: Renderer,
+    report: DocumentReport,
+    *,
+    name: str,
+    with_: Node | None,
+    dep: Node,
+) -> Scope:
+    """Validate the parameters that a step passes to the action `name` against the action's declared inputs.
 
-    Lint's first pass has no `renderer.time`. Setting `is_dated` makes it repeat the check with a sample date.
+    Return the action's template scope, with the defaults added.
+
+    `with_` is the calling step's `with` key, and `given` holds its rendered values.
     """
-    missing = (one for one in needed if one.name not in given.entries)
-    dates = [one.name for one in missing if one.domain.type is InputType.DATE]
-    if not dates:
+    if inputs is None:
         return given
-    renderer.is_dated = True
-    if renderer.time is None:
-        return given
-    return given.with_entries(dict.fromkeys(dates, schedule_parameter(renderer.time, "date")))
+
+    def on_fault(fault: InputFault) -> None:
+        at = _node_of(with_, fault) if with_ is not None else dep
+        # A step that is skipped may compute invalid values, since they are never used.
+        is_tolerated = given.is_skipped and fault.code == WRONG and has_template(at)
+        if not is_tolerated:
+            _report_fault(report, at, fault)
+
+    whose = f" of the action '{shortened(name, 40)}'"
+    _refuse_plain_secrets(inputs, given, on_fault, f"{whose}, but anyone who can see a run could read this value")
+    given = _with_scheduled_defaults(inputs, given, renderer)
+    admitted = _validated_scope(
+        inputs, given, renderer.fuel, on_fault, origin=f"default of the input{whose}", whose=whose
+    )
+    return _with_hidden_secrets(inputs, admitted)
+
+
+def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentReport, renderer: Renderer) -> None:
+    """Validate the parameters in each schedule's `with` key against the pipeline's declared inputs.
+
+    A missing input is not an error, because it can still be supplied when the schedule is set.
+    """
+    if inputs is None:
+        return
+    for item in node.items if isinstance(node, ListNode) else (node,):
+        with_ = item.get("with") if isinstance(item, MapNode) else None
+        if not isinstance(with_, MapNode):
+            continue
+
+        def on_fault(fault: InputFault, with_: MapNode = with_) -> None:  # the default binds this iteration's `with_`
+            _report_fault(report, _node_of(with_, fault), fault)
+
+        written = {name: value for name, value in with_.entries.items() if not is_null(value)}
+        values = {name: with_stored_secrets(value_of(value)) for name, value in written.items()}
+        given = Scope({name: ScopedParameter(value, "with of the schedule") for name, value in values.items()})
+        _refuse_plain_secrets(inputs, given, on_fault, ", but anyone who can see the pipeline could read this value")
+        known = {name: value for name, value in values.items() if not isinstance(value, SecretText)}
+        pending = {*inputs.entries, *values}  # all names, so that none counts as missing
+        _valid_values(inputs, known, pending, renderer.fuel, on_fault)
 
 
 def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool) -> Scope:
@@ -101,6 +138,8 @@ def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool)
     Inputs are marked only if the file allows manual runs (`is_manual`). Every free-text input is then marked, whether
     or not this run supplied a value. Unsafe use of an input is therefore reported on the first push, instead of on the
     first manual run. The result also records whether this run did supply free text.
+
+    The mark is an entry's `input_text`, the name of the free-text input that its value comes from.
     """
     declared = {} if inputs is None else inputs.entries
     names = frozenset(name for name, one in declared.items() if is_manual and one.domain.is_free_text)
@@ -138,20 +177,130 @@ def reject_env_injection(inputs: Inputs | None, admitted: Scope, report: Documen
                 f"the input '{shortened(name)}' has a line break or a backslash, which could inject into $GITHUB_ENV"
             )
             hint = "pass one line without backslashes, because the pipeline has compat: github"
-            report.error(SourcePosition(path=_GIVEN / name), "free-text", message, hint)
+            report.error(SourcePosition(path=_WITH_PATH / name), "free-text", message, hint)
 
 
-def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
-    """Return the values that the user entered for free-text inputs when starting the run, by input name.
+# --- validation ---
 
-    A value equal to the input's default is omitted, since the author of the pipeline file chose that value.
+
+def _validated_scope(
+    inputs: Inputs,
+    given: Scope,
+    fuel: Fuel,
+    on_fault: Callable[[InputFault], None],
+    *,
+    origin: str,
+    whose: str = "",
+    pending_inputs: Sequence[Input] = (),
+) -> Scope:
+    """Validate `given`, and return a scope with the converted values and the defaults.
+
+    A runtime expression is wrapped so that it is validated during the run. An invalid or missing value becomes unknown.
+    `pending_inputs` are required, but do not count as missing yet.
+
+    `origin` describes where a default comes from. `whose` is a phrase for messages, such as " of the action 'Deploy'".
     """
-    defaults = {} if inputs is None else {name: one.default for name, one in inputs.entries.items()}
-    free_texts = {name: one.value for name, one in admitted.entries.items() if one.input_text}
-    return {name: value for name, value in free_texts.items() if value != defaults.get(name)}
+    # Only the values that are `known` now can be validated. The others are `pending`, and do not count as missing.
+    without_value = {
+        name for name, entry in given.entries.items() if _is_known_only_later(entry.value) or entry.is_unknown
+    }
+    pending = without_value | {one.name for one in pending_inputs}
+    known = {name: entry.value for name, entry in given.entries.items() if name not in without_value}
+    values = _valid_values(inputs, known, pending, fuel, on_fault, whose=whose)
+    entries: dict[str, ScopedParameter] = {}
+    for name, declared in inputs.entries.items():
+        supplied = given.entries.get(name)
+        if name in values:  # a valid value, or the default
+            entry = replace(supplied, value=values[name]) if supplied else ScopedParameter(values[name], origin)
+            entry = _with_narrowed_taint(entry, declared)
+        elif supplied is None:
+            if not declared.is_required and inputs.is_sound:  # "sound" means that the declarations have no errors
+                continue  # an optional input without a default has no entry
+            # The value is missing or its declaration may be broken. An unknown value prevents follow-up errors.
+            entry = ScopedParameter("", origin, is_unknown=True)
+        else:
+            entry = _unvalidated_entry(name, supplied, declared, whose)
+        entries[name] = entry if declared.domain.is_free_text else replace(entry, input_text="")
+    return replace(given, entries=entries, declared=frozenset(inputs.entries))
 
 
-def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
+def _valid_values(
+    inputs: Inputs,
+    known: Mapping[str, Value],
+    pending: set[str],
+    fuel: Fuel,
+    on_fault: Callable[[InputFault], None],
+    *,
+    whose: str = "",
+) -> Mapping[str, Value]:
+    """Validate the input values in `known`, and return the valid ones plus the defaults of omitted inputs.
+
+    `pending` names the inputs whose values may arrive later, which do not count as missing. Each error is passed to the
+    callback `on_fault`.
+    """
+    if not inputs.is_sound:
+        return {}
+    try:
+        fuel.burn(FUEL_PER_CHAR * min(_chars_to_match(inputs, known), limits.INPUTS_BYTES_MAX))
+    except TemplateError:  # the fuel is used up: report that, and validate none of the values
+        message = "matching these values against the patterns of inputs would take too long"
+        on_fault(InputFault((), "inputs-too-large", message, "use shorter or fewer strings"))
+        pending = pending | known.keys()
+        known = {}
+    checked = check_inputs(inputs, known, pending=pending, whose=whose)
+    for fault in checked.faults:
+        on_fault(fault)
+    return checked.values
+
+
+def _chars_to_match(inputs: Inputs, given: Mapping[str, Value]) -> int:
+    """Return the total length of the supplied input values that must match a regular expression.
+
+    The length is a measure of how much work validating the inputs will take.
+    """
+    matched = [name for name, one in inputs.entries.items() if one.domain.is_matched and name in given]
+    return sum(chars_in(given[name]) for name in matched)
+
+
+def _is_known_only_later(value: Value) -> bool:
+    """Return whether a value is computed during the run, or is only the name of a stored secret."""
+    return isinstance(value, RuntimeString) or (isinstance(value, SecretText) and not value.is_value)
+
+
+def _unvalidated_entry(name: str, entry: ScopedParameter, declared: Input, whose: str) -> ScopedParameter:
+    """Return the scope's entry for a supplied value that has not passed validation, or cannot be validated yet."""
+    if isinstance(entry.value, RuntimeString):
+        label = f"the input '{shortened(name)}'{whose}"
+        declaration_json = declared.declared  # the value is checked against it during the run
+        return replace(entry, value=as_input(entry.value, label, declaration_json))
+    if _is_known_only_later(entry.value):  # the name of a stored secret
+        return entry
+    return replace(entry, is_unknown=True)
+
+
+def _text_options(declared: Input) -> tuple[str, ...]:
+    return tuple(option for option in declared.domain.options if isinstance(option, str))
+
+
+# --- dates ---
+
+
+def _with_sample_dates(needed: list[Input], given: Scope, renderer: Renderer) -> Scope:
+    """In lint, give a sample value to each of the required inputs in `needed` that is a date and has no value.
+
+    Lint's first pass has no `renderer.time`. Setting `is_dated` makes it repeat the check with a sample date.
+    """
+    missing = (one for one in needed if one.name not in given.entries)
+    dates = [one.name for one in missing if one.domain.type is InputType.DATE]
+    if not dates:
+        return given
+    renderer.is_dated = True
+    if renderer.time is None:
+        return given
+    return given.with_entries(dict.fromkeys(dates, schedule_parameter(renderer.time, "date")))
+
+
+def _with_scheduled_defaults(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
     """Return `given` with defaults added for omitted inputs whose default reads the run's scheduled date.
 
     An example of such a default is `{{ .schedule.date }}`, for which the input's `of_schedule` is "date". The added
@@ -168,42 +317,7 @@ def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
     )
 
 
-def _takes_any_text(declared: Input) -> bool:
-    domain = declared.domain.items or declared.domain
-    return domain.is_free_text and domain.pattern is None and not declared.is_secret
-
-
-def validate_action_inputs(
-    inputs: Inputs | None,
-    given: Scope,
-    renderer: Renderer,
-    report: DocumentReport,
-    *,
-    name: str,
-    with_: Node | None,
-    dep: Node,
-) -> Scope:
-    """Validate the parameters that a step passes to the action `name` against the action's declared inputs.
-
-    Return the action's template scope, with the defaults added.
-
-    `with_` is the calling step's `with` key, and `given` holds its rendered values.
-    """
-    if inputs is None:
-        return given
-
-    def on_fault(fault: InputFault) -> None:
-        at = _place_in(with_, fault) if with_ is not None else dep
-        # A step that is skipped may compute invalid values, since they are never used.
-        is_tolerated = given.is_skipped and fault.code == WRONG and has_template(at)
-        if not is_tolerated:
-            _report_fault(report, at, fault)
-
-    whose = f" of the action '{shortened(name, 40)}'"
-    _refuse_plain_secrets(inputs, given, on_fault, f"{whose}, but anyone who can see a run could read this value")
-    given = _with_times(inputs, given, renderer)
-    admitted = _admitted(inputs, given, renderer.fuel, on_fault, origin=f"default of the input{whose}", whose=whose)
-    return _with_hidden_secrets(inputs, admitted)
+# --- secrets ---
 
 
 def _refuse_plain_secrets(
@@ -211,7 +325,7 @@ def _refuse_plain_secrets(
     given: Scope,
     on_fault: Callable[[InputFault], None],
     why: str,
-    hint: str = f"write {_STORED} for a stored secret, or take it from a secret input",
+    hint: str = f"write {_SECRET_REFERENCE} for a stored secret, or take it from a secret input",
 ) -> None:
     """Report an error for each secret input whose value was supplied as plain text instead of as a secret.
 
@@ -242,78 +356,23 @@ def _with_hidden_secrets(inputs: Inputs, admitted: Scope) -> Scope:
     return replace(admitted, entries=entries, secret=secret)
 
 
-def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentReport, renderer: Renderer) -> None:
-    """Validate the parameters in each schedule's `with` key against the pipeline's declared inputs.
+# --- untrusted text ---
 
-    A missing input is not an error, because it can still be supplied when the schedule is set.
+
+def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
+    """Return the values that the user entered for free-text inputs when starting the run, by input name.
+
+    A value equal to the input's default is omitted, since the author of the pipeline file chose that value.
     """
-    if inputs is None:
-        return
-    for item in node.items if isinstance(node, ListNode) else (node,):
-        with_ = item.get("with") if isinstance(item, MapNode) else None
-        if not isinstance(with_, MapNode):
-            continue
-
-        def on_fault(fault: InputFault, with_: MapNode = with_) -> None:  # the default binds this iteration's `with_`
-            _report_fault(report, _place_in(with_, fault), fault)
-
-        written = {name: value for name, value in with_.entries.items() if not is_null(value)}
-        values = {name: with_stored_secrets(value_of(value)) for name, value in written.items()}
-        given = Scope({name: ScopedParameter(value, "with of the schedule") for name, value in values.items()})
-        _refuse_plain_secrets(inputs, given, on_fault, ", but anyone who can see the pipeline could read this value")
-        known = {name: value for name, value in values.items() if not isinstance(value, SecretText)}
-        coming = {*inputs.entries, *values}  # all names, so that none counts as missing
-        _valid_values(inputs, known, coming, renderer.fuel, on_fault)
+    defaults = {} if inputs is None else {name: one.default for name, one in inputs.entries.items()}
+    free_texts = {name: one.value for name, one in admitted.entries.items() if one.input_text}
+    return {name: value for name, value in free_texts.items() if value != defaults.get(name)}
 
 
-def _admitted(
-    inputs: Inputs,
-    given: Scope,
-    fuel: Fuel,
-    on_fault: Callable[[InputFault], None],
-    *,
-    origin: str,
-    whose: str = "",
-    later: list[Input] | None = None,
-) -> Scope:
-    """Validate `given`, and return a scope with the converted values and the defaults.
-
-    A runtime expression is wrapped so that it is validated during the run. An invalid or missing value becomes unknown.
-    `origin` describes where a default comes from. `later` lists required inputs that do not count as missing yet.
-    """
-    # Only the values that are `known` now can be validated. The others are `coming`, and do not count as missing.
-    without_value = {
-        name for name, entry in given.entries.items() if _is_known_only_later(entry.value) or entry.is_unknown
-    }
-    coming = without_value | {one.name for one in later or ()}
-    known = {name: entry.value for name, entry in given.entries.items() if name not in without_value}
-    values = _valid_values(inputs, known, coming, fuel, on_fault, whose=whose)
-    entries: dict[str, ScopedParameter] = {}
-    for name, one in inputs.entries.items():
-        was_given = given.entries.get(name)
-        if name in values:  # a valid value, or the default
-            entry = replace(was_given, value=values[name]) if was_given else ScopedParameter(values[name], origin)
-            entry = _with_narrowed_taint(entry, one)
-        elif was_given is None:
-            if not one.is_required and inputs.is_sound:  # "sound" means that the declarations have no errors
-                continue  # an optional input without a default has no entry
-            # The value is missing or its declaration may be broken. An unknown value prevents follow-up errors.
-            entry = ScopedParameter("", origin, is_unknown=True)
-        else:
-            entry = _unvalidated_entry(name, was_given, one, whose)
-        entries[name] = entry if one.domain.is_free_text else replace(entry, input_text="")
-    return replace(given, entries=entries, declared=frozenset(inputs.entries))
-
-
-def _unvalidated_entry(name: str, entry: ScopedParameter, declared: Input, whose: str) -> ScopedParameter:
-    """Return the scope's entry for a supplied value that has not passed validation, or cannot be validated yet."""
-    if isinstance(entry.value, RuntimeString):
-        label = f"the input '{shortened(name)}'{whose}"
-        declaration_json = declared.declared  # the value is checked against it during the run
-        return replace(entry, value=as_input(entry.value, label, declaration_json))
-    if _is_known_only_later(entry.value):  # the name of a stored secret
-        return entry
-    return replace(entry, is_unknown=True)
+def _takes_any_text(declared: Input) -> bool:
+    """Return whether an input, or each item of a list input, is free text that has no pattern and is not secret."""
+    domain = declared.domain.items or declared.domain
+    return domain.is_free_text and domain.pattern is None and not declared.is_secret
 
 
 def _with_narrowed_taint(entry: ScopedParameter, declared: Input) -> ScopedParameter:
@@ -331,42 +390,7 @@ def _with_narrowed_taint(entry: ScopedParameter, declared: Input) -> ScopedParam
     return replace(entry, foreign=tuple(replace(text, is_restricted=True) for text in entry.foreign))
 
 
-def _valid_values(
-    inputs: Inputs,
-    known: Mapping[str, Value],
-    coming: set[str],
-    fuel: Fuel,
-    on_fault: Callable[[InputFault], None],
-    *,
-    whose: str = "",
-) -> Mapping[str, Value]:
-    """Validate the input values in `known`, and return the valid ones plus the defaults of omitted inputs.
-
-    `coming` names the inputs whose values may arrive later, which do not count as missing. Each error is passed to the
-    callback `on_fault`.
-    """
-    if not inputs.is_sound:
-        return {}
-    try:
-        fuel.burn(FUEL_PER_CHAR * min(_chars_to_match(inputs, known), limits.INPUTS_BYTES_MAX))
-    except TemplateError:  # the fuel is used up: report that, and validate none of the values
-        message = "matching these values against the patterns of inputs would take too long"
-        on_fault(InputFault((), "inputs-too-large", message, "use shorter or fewer strings"))
-        coming = coming | known.keys()
-        known = {}
-    checked = check_inputs(inputs, known, pending=coming, whose=whose)
-    for fault in checked.faults:
-        on_fault(fault)
-    return checked.values
-
-
-def _chars_to_match(inputs: Inputs, given: Mapping[str, Value]) -> int:
-    """Return the total length of the supplied input values that must match a regular expression.
-
-    The length is a measure of how much work validating the inputs will take.
-    """
-    matched = [name for name, one in inputs.entries.items() if one.domain.is_matched and name in given]
-    return sum(chars_in(given[name]) for name in matched)
+# --- reporting errors ---
 
 
 def _report_fault(report: DocumentReport, at: SourcePosition, fault: InputFault) -> None:
@@ -375,13 +399,13 @@ def _report_fault(report: DocumentReport, at: SourcePosition, fault: InputFault)
     report.error(at, fault.code, fault.message, fault.hint)
 
 
-def _path(path: Path, fault: InputFault) -> Path:
+def _path_of(path: Path, fault: InputFault) -> Path:
     for part in fault.at:
         path /= part
     return path
 
 
-def _place_in(node: Node, fault: InputFault) -> Node:
+def _node_of(node: Node, fault: InputFault) -> Node:
     """Return the YAML node at which to report an input error: the node closest to the invalid value or, for an
     undeclared input, its key.
     """
@@ -395,12 +419,3 @@ def _place_in(node: Node, fault: InputFault) -> Node:
         else:
             break
     return node
-
-
-def _text_options(declared: Input) -> tuple[str, ...]:
-    return tuple(option for option in declared.domain.options if isinstance(option, str))
-
-
-def _is_known_only_later(value: Value) -> bool:
-    """Return whether a value is computed during the run, or is only the name of a stored secret."""
-    return isinstance(value, RuntimeString) or (isinstance(value, SecretText) and not value.is_value)

@@ -38,7 +38,7 @@ from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, shortened, walk_nodes
 from pistage.core.values.parameters import loads
 from pistage.core.values.scalars import ScalarKind
-from pistage.value import Frozen, replace
+from pistage.value import Frozen, Mutable, field, replace
 
 _INCLUDE = "include"
 _EXCLUDE = "exclude"
@@ -47,8 +47,11 @@ _MAY_FAIL_SPELLINGS: Final = (_MAY_FAIL, "mayFail")
 _LISTS_MAX: Final = 10
 _NAMES_MAX: Final = 20  # includes names that appear only in `include`
 _LABEL_CHARS_MAX: Final = 100
+COMBINATIONS_MAX: Final = 100 * limits.LEGS_MAX  # limit before `exclude` is applied
 VALUE_KINDS: Final = "a single value, or a mapping of one or more names to single values"
 _VALUE_HINT: Final = "write [a, b], or [{os: a, cc: b}] with letters, digits and '_' in the keys"
+
+_ValuesKey = tuple[tuple[str, str], ...]  # see `_key`
 
 
 def matrix_schema() -> Schema:
@@ -117,32 +120,12 @@ class MatrixReader(Frozen, kw_only=False):
         mapping = map_field(self.report, node, "matrix", "a mapping of names to lists")
         if mapping is None:
             return None, ()
-        lists: dict[str, str] = {}  # each list as JSON, or its template if it is evaluated during the run
-        late: list[LateValue] = []
-        # Becomes `Matrix.computed`. When artifacts are matched to jobs, these lists count as varying even if they
-        # happen to have one value.
-        may_have_one_value: list[str] = []
-        for name, item in mapping.entries.items():
-            if name in (_INCLUDE, _EXCLUDE) or not self._is_name(mapping.keys[name], name):
-                continue
-            value, is_known = self._value(item)
-            if not is_known:
-                lists[name] = "[]"  # depends on a parameter that is unknown in lint, or had an error
-            elif isinstance(value, RuntimeString):
-                late.append(LateValue(kind=LateKind.MATRIX, name=name, text=value.late))
-                lists[name] = str(value)
-            elif self._is_list(item, name, value):
-                lists[name] = dumps(value)
-                if _may_shrink_to_one(item, value, has_exclude=mapping.get(_EXCLUDE) is not None):
-                    may_have_one_value.append(name)
-        if len(lists) > _LISTS_MAX:
-            self.report.error(mapping, "matrix-too-large", f"a matrix has at most {_LISTS_MAX} lists", "split it up")
-        if len(names_in_matrix(mapping)) > _NAMES_MAX:
-            message = f"a matrix has at most {_NAMES_MAX} names, including those in 'include'"
-            self.report.error(mapping, "matrix-too-large", message, "split it up")
+        lists = self._lists(mapping)
+        self._check_size(mapping, len(lists.texts))
         list_names = frozenset(mapping.entries.keys() - {_INCLUDE, _EXCLUDE})
         include = self._rows(mapping.get(_INCLUDE), _INCLUDE, list_names)
         exclude = self._rows(mapping.get(_EXCLUDE), _EXCLUDE, list_names)
+        late = list(lists.late)
         for key, rows in ((_INCLUDE, include), (_EXCLUDE, exclude)):
             if (text := runtime_structure(rows)) is not None:
                 late.append(LateValue(kind=LateKind.MATRIX, name=key, text=text.late))
@@ -150,11 +133,41 @@ class MatrixReader(Frozen, kw_only=False):
         # These values are known during planning, so the renderer allows them even in keys that take no runtime value.
         self.renderer.matrix.names = _literal_names(mapping)
         has_included_values = any(row.keys() - {_MAY_FAIL} for row in include)
-        if not lists and not has_included_values:
+        if not lists.texts and not has_included_values:
             hint = "for example, write python: ['3.12', '3.13']"
             self.report.error(mapping, "empty", "the matrix has no list", hint)
-        matrix = Matrix(lists=tuple(lists.items()), include=dumps(include), exclude=dumps(exclude))
-        return replace(matrix, computed=tuple(may_have_one_value)), tuple(late)
+        matrix = Matrix(
+            lists=tuple(lists.texts.items()),
+            include=dumps(include),
+            exclude=dumps(exclude),
+            computed=tuple(lists.may_have_one_value),
+        )
+        return matrix, tuple(late)
+
+    def _lists(self, matrix: MapNode) -> _MatrixLists:
+        """Read all keys of a matrix except `include` and `exclude`."""
+        lists = _MatrixLists()
+        for name, item in matrix.entries.items():
+            if name in (_INCLUDE, _EXCLUDE) or not self._check_name(matrix.keys[name], name):
+                continue
+            value, is_known = self._value(item)
+            if not is_known:
+                lists.texts[name] = "[]"  # depends on a parameter that is unknown in lint, or had an error
+            elif isinstance(value, RuntimeString):
+                lists.late.append(LateValue(kind=LateKind.MATRIX, name=name, text=value.late))
+                lists.texts[name] = str(value)
+            elif self._check_list(item, name, value):
+                lists.texts[name] = dumps(value)
+                if _may_shrink_to_one(item, value, has_exclude=matrix.get(_EXCLUDE) is not None):
+                    lists.may_have_one_value.append(name)
+        return lists
+
+    def _check_size(self, matrix: MapNode, list_count: int) -> None:
+        if list_count > _LISTS_MAX:
+            self.report.error(matrix, "matrix-too-large", f"a matrix has at most {_LISTS_MAX} lists", "split it up")
+        if len(names_in_matrix(matrix)) > _NAMES_MAX:
+            message = f"a matrix has at most {_NAMES_MAX} names, including those in 'include'"
+            self.report.error(matrix, "matrix-too-large", message, "split it up")
 
     def _value(self, node: Node) -> tuple[Value, bool]:
         """Render a node, and return its value and whether that is known.
@@ -180,7 +193,7 @@ class MatrixReader(Frozen, kw_only=False):
                 message = f"'{shortened(min(wanted), 40)}' is not in the list '{shortened(name, 40)}'"
                 self.report.warn(node, "no-effect", f"{message}, so nothing is excluded", hints[name])
 
-    def _is_name(self, at: SourcePosition, name: str) -> bool:
+    def _check_name(self, at: SourcePosition, name: str) -> bool:
         """Return whether `name` is valid for a matrix variable, and report an error if it is not."""
         is_name = is_environment_name(name) and name.isidentifier() and len(name) <= limits.NAME_CHARS_MAX
         # `may_fail` is reserved: in `include`, it marks a job as allowed to fail.
@@ -190,7 +203,7 @@ class MatrixReader(Frozen, kw_only=False):
         self.report.error(at, "bad-name", message, "use letters, digits and '_', starting with a letter")
         return False
 
-    def _is_list(self, node: Node, name: str, value: Value) -> bool:
+    def _check_list(self, node: Node, name: str, value: Value) -> bool:
         """Return whether `value` is a list of matrix values, and report an error if it is not."""
         if isinstance(value, Sequence) and not isinstance(value, str) and all(map(is_matrix_value, value)):
             return True
@@ -222,7 +235,7 @@ class MatrixReader(Frozen, kw_only=False):
         if missing := list_names - row_names:
             message = f"an item of {label} has no value for '{sorted(missing)[0]}', which other matrix jobs have"
             self.report.error(row, "missing-value", message, "give it a value for each list")
-        valid_names = {name for name in row_names if name in list_names or self._is_name(row.keys[name], name)}
+        valid_names = {name for name in row_names if name in list_names or self._check_name(row.keys[name], name)}
         may_fail = boolean_field(self.report, row.get(_MAY_FAIL), f"{label}.{_MAY_FAIL}")
         values = self._row_values(row, label, valid_names)
         return {**values, _MAY_FAIL: True} if may_fail else values
@@ -234,7 +247,7 @@ class MatrixReader(Frozen, kw_only=False):
             known = ", ".join(sorted(list_names)) or "none"
             message = f"the matrix has no list '{shortened(sorted(unknown)[0], 40)}'"
             self.report.error(row, "unknown-name", message, f"its lists are {known}")
-        valid_names = {name for name in row_names if name in list_names or self._is_name(row.keys[name], name)}
+        valid_names = {name for name in row_names if name in list_names or self._check_name(row.keys[name], name)}
         return self._row_values(row, label, valid_names)
 
     def _row_values(self, row: MapNode, label: str, names: set[str]) -> dict[str, Value]:
@@ -246,6 +259,15 @@ class MatrixReader(Frozen, kw_only=False):
             if not is_matrix_value(values[name]):
                 self.report.error(row.entries[name], "wrong-kind", f"{label}.{name} must be {VALUE_KINDS}", _VALUE_HINT)
         return values
+
+
+class _MatrixLists(Mutable):
+    """The named lists of a matrix."""
+
+    texts: dict[str, str] = field(default_factory=dict)  # each list as JSON, or its template if it is in `late`
+    late: list[LateValue] = field(default_factory=list)  # the lists that are evaluated during the run
+    # When artifacts are matched to jobs, these lists count as varying even if they happen to have one value.
+    may_have_one_value: list[str] = field(default_factory=list)
 
 
 def _may_shrink_to_one(written: Node, items: Any, *, has_exclude: bool) -> bool:
@@ -320,17 +342,6 @@ class JobRecord(dict[str, Value]):
     """
 
 
-def _label_parts(value: Value) -> Iterator[Value]:
-    """Yield the scalars that make up a job's label. Of a `JobRecord`, only its own matrix values count."""
-    if isinstance(value, JobRecord):
-        yield from _label_parts(value["matrix"])
-    elif isinstance(value, Mapping):
-        for one in value.values():
-            yield from _label_parts(one)
-    else:
-        yield value
-
-
 class LegValues(Frozen):
     """The values of one matrix job by name, and whether `include` allows this job to fail."""
 
@@ -375,56 +386,6 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
     return [replace(one, values={**one.values, SPLIT_NUMBER: str(at)}) for one in unsplit for at in numbers], count
 
 
-def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[LegValues], int]:
-    """Expand a matrix without regard to `split`. The arguments and the result are as for `legs_of`."""
-    written = (*matrix.lists, (_INCLUDE, matrix.include), (_EXCLUDE, matrix.exclude))
-    lists: dict[str, Any] = {name: late[name] if name in late else loads(text) for name, text in written}
-    include_rows = lists.pop(_INCLUDE)
-    exclude_rows = lists.pop(_EXCLUDE)
-    combination_count = prod(map(len, lists.values())) if lists else 0
-    count = combination_count + len(include_rows)
-    if count > COMBINATIONS_MAX or len(include_rows) > limits.LEGS_MAX:
-        return [], count
-    excluded = [texts_of(row) for row in exclude_rows]
-    row_names = (name for row in include_rows for name in row)
-    names = dict.fromkeys((*lists, *(name for name in row_names if name != _MAY_FAIL)))
-    kept = {_key(one): one for one in _combined(lists) if not _is_among(one, excluded)}
-    jobs = _with_included(kept, include_rows, list_names=tuple(lists), all_names=tuple(names))
-    legs = [LegValues(values={name: one.get(name, "") for name in names}, may_fail=_MAY_FAIL in one) for one in jobs]
-    return legs, len(legs)
-
-
-def _with_included(
-    kept: Mapping[tuple[tuple[str, str], ...], dict[str, Value]],
-    include_rows: Sequence[dict[str, Value]],
-    *,
-    list_names: Sequence[str],
-    all_names: Sequence[str],
-) -> list[dict[str, Value]]:
-    """Apply the rows of `include` to the combinations in `kept`, which are keyed by `_key`, and return all jobs.
-
-    A row's "extras" are its values for names that have no list. With the list `os: [linux]`, the row
-    `{os: linux, cc: gcc}` adds the extra `cc` to the job for linux. A second row `{os: linux, cc: clang}` contradicts
-    that extra, and so becomes a new job of the same combination.
-    """
-    jobs = list(kept.values())
-    identifying_names = list_names or all_names
-    # Each job is paired with the extras that it has got so far. Updating such a job also updates it in `jobs`.
-    jobs_by_combination = {key: [(job, dict[str, str]())] for key, job in kept.items()}
-    for row in include_rows:
-        combination = {name: row.get(name, "") for name in identifying_names}
-        candidates = jobs_by_combination.setdefault(_key(combination), [])
-        row_extras = {name: _text(value) for name, value in row.items() if name not in list_names}
-        agreeing = [(job, extras) for job, extras in candidates if _agrees(extras, row_extras)]
-        for job, extras in agreeing:
-            job.update(row)
-            extras.update(row_extras)
-        if not agreeing:
-            candidates.append((row, row_extras))
-            jobs.append(row)
-    return jobs
-
-
 def merged_items(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> Iterator[str]:
     """Describe each list of a matrix in which equal items become one job. `late` is as for `legs_of`."""
     for name, text in matrix.lists:
@@ -452,28 +413,91 @@ def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str |
     return f"its matrix has no job {wrong[:100]!r}; it has: {examples or 'none'}"
 
 
-def _agrees(job_extras: Mapping[str, str], row_extras: Mapping[str, str]) -> bool:
-    """Return whether each of `row_extras` is absent or empty in `job_extras`, or the same there."""
-    return all(job_extras.get(name, "") in {"", text} for name, text in row_extras.items())
+def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[LegValues], int]:
+    """Expand a matrix without regard to `split`. The arguments and the result are as for `legs_of`."""
+    written = (*matrix.lists, (_INCLUDE, matrix.include), (_EXCLUDE, matrix.exclude))
+    lists: dict[str, Any] = {name: late[name] if name in late else loads(text) for name, text in written}
+    include_rows = lists.pop(_INCLUDE)
+    exclude_rows = lists.pop(_EXCLUDE)
+    combination_count = prod(map(len, lists.values())) if lists else 0
+    count = combination_count + len(include_rows)
+    if count > COMBINATIONS_MAX or len(include_rows) > limits.LEGS_MAX:
+        return [], count
+    excluded = [texts_of(row) for row in exclude_rows]
+    row_names = (name for row in include_rows for name in row)
+    names = dict.fromkeys((*lists, *(name for name in row_names if name != _MAY_FAIL)))
+    combinations = {_key(values): values for values in _product_of(lists) if not _is_excluded(values, excluded)}
+    jobs = _with_included(combinations, include_rows, list_names=tuple(lists), all_names=tuple(names))
+    legs = [LegValues(values={name: job.get(name, "") for name in names}, may_fail=_MAY_FAIL in job) for job in jobs]
+    return legs, len(legs)
 
 
-COMBINATIONS_MAX: Final = 100 * limits.LEGS_MAX  # limit before `exclude` is applied
+class _Job(Mutable):
+    """A matrix job while the rows of `include` are applied."""
+
+    values: dict[str, Value]
+    extras: dict[str, str] = field(default_factory=dict)  # the texts of its values for names that have no list
+
+    def agrees_with(self, row_extras: Mapping[str, str]) -> bool:
+        """Return whether each of `row_extras` is absent or empty in this job, or the same here."""
+        return all(self.extras.get(name, "") in {"", text} for name, text in row_extras.items())
 
 
-def _combined(lists: Mapping[str, Sequence[Value]]) -> Iterator[dict[str, Value]]:
+def _with_included(
+    combinations: Mapping[_ValuesKey, dict[str, Value]],
+    include_rows: Sequence[dict[str, Value]],
+    *,
+    list_names: Sequence[str],
+    all_names: Sequence[str],
+) -> list[dict[str, Value]]:
+    """Apply the rows of `include` to `combinations`, and return the values of all jobs.
+
+    With the list `os: [linux]`, the row `{os: linux, cc: gcc}` adds the extra `cc` to the job for linux. A second row
+    `{os: linux, cc: clang}` contradicts that extra, and so becomes a new job of the same combination.
+    """
+    jobs = [_Job(values=values) for values in combinations.values()]
+    jobs_by_combination = {key: [job] for key, job in zip(combinations, jobs, strict=True)}
+    identifying_names = list_names or all_names
+    for row in include_rows:
+        combination = {name: row.get(name, "") for name in identifying_names}
+        candidates = jobs_by_combination.setdefault(_key(combination), [])
+        row_extras = {name: _text(value) for name, value in row.items() if name not in list_names}
+        agreeing = [job for job in candidates if job.agrees_with(row_extras)]
+        for job in agreeing:
+            job.values.update(row)
+            job.extras.update(row_extras)
+        if not agreeing:
+            new_job = _Job(values=row, extras=row_extras)
+            candidates.append(new_job)
+            jobs.append(new_job)
+    return [job.values for job in jobs]
+
+
+def _product_of(lists: Mapping[str, Sequence[Value]]) -> Iterator[dict[str, Value]]:
     if lists:
         yield from (dict(zip(lists, values, strict=True)) for values in product(*lists.values()))
 
 
-def _is_among(values: Mapping[str, Value], excluded: Sequence[Mapping[str, str]]) -> bool:
+def _is_excluded(values: Mapping[str, Value], excluded: Sequence[Mapping[str, str]]) -> bool:
     """Return whether a combination has all the values of some row of `exclude`."""
     texts = texts_of(values).items() if excluded else ()
     return any(all(one in texts for one in row.items()) for row in excluded)
 
 
-def _key(values: Mapping[str, Value]) -> tuple[tuple[str, str], ...]:
+def _key(values: Mapping[str, Value]) -> _ValuesKey:
     """Return a hashable key that is equal for values that steps would see as the same strings."""
     return tuple(sorted(texts_of(values).items()))
+
+
+def _label_parts(value: Value) -> Iterator[Value]:
+    """Yield the scalars that make up a job's label. Of a `JobRecord`, only its own matrix values count."""
+    if isinstance(value, JobRecord):
+        yield from _label_parts(value["matrix"])
+    elif isinstance(value, Mapping):
+        for one in value.values():
+            yield from _label_parts(one)
+    else:
+        yield value
 
 
 def _text(value: Value) -> str:

@@ -41,6 +41,7 @@ from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode
 from pistage.core.values.parameters import value_of
 from pistage.core.values.scalars import ScalarKind
+from pistage.value import Frozen
 
 T = TypeVar("T")
 
@@ -131,16 +132,17 @@ def schedules_field(
             "split it up",
         )
         return {}
-    found: Schedules = {}
+    schedules: Schedules = {}
     for number, item in enumerate(items, 1):
-        own = _name_in(report, item) or (name if number == 1 else f"{name}-{number}")
-        if own in found:
-            report.error(item, "same-name", f"there are two schedules called '{own}'", "give each a 'name' of its own")
-        elif (schedule := _schedule(report, item, has_group)) is not None:
-            found[own] = schedule
+        schedule_name = _name_in(report, item) or (name if number == 1 else f"{name}-{number}")
+        if schedule_name in schedules:
+            message = f"there are two schedules called '{schedule_name}'"
+            report.error(item, "same-name", message, "give each a 'name' of its own")
+        elif (schedule := _read_schedule(report, item, has_group)) is not None:
+            schedules[schedule_name] = schedule
             if (dropped := dropped_times(schedule, group)) is not None:
                 report.warn(item, DROPS_TIMES, *dropped)
-    return found
+    return schedules
 
 
 def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, str] | None:
@@ -152,12 +154,12 @@ def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, s
     if schedule.catch_up is not CatchUp.ALL:
         return None
     if group is not None and group.overflow is not Overflow.QUEUE:
-        does = _SKIPS if group.overflow is Overflow.REFUSE else _CANCELS
-        cause = f"overflow: {group.overflow} {does}"
+        effect = _SKIPS if group.overflow is Overflow.REFUSE else _CANCELS
+        cause = f"overflow: {group.overflow} {effect}"
         fix = "write overflow: queue in 'concurrency'"
     elif group is None and schedule.overlap is not Overlap.QUEUE:
-        does = _SKIPS if schedule.overlap is Overlap.SKIP else _CANCELS
-        cause = f"overlap: {schedule.overlap} {does}"
+        effect = _SKIPS if schedule.overlap is Overlap.SKIP else _CANCELS
+        cause = f"overlap: {schedule.overlap} {effect}"
         fix = "remove 'overlap' to queue the runs"
     elif schedule.is_once:
         cause = "once: true runs only the oldest one"
@@ -176,13 +178,23 @@ def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, s
 def crontab_field(root: MapNode, report: DocumentReport) -> Schedule | None:
     """Read the schedule in pipeline JSON's `crontab`, or return None. With `runOnce`, it fires only once."""
     is_once = boolean_field(report, root.get("runOnce"), "runOnce")
-    return _timed(
-        report,
-        root.get("crontab"),
-        root.get("timezone"),
-        "crontab",
-        lambda cron, zone: Schedule(cron=cron, timezone=zone, is_once=is_once),
-    )
+    timing = _read_timing(report, root.get("crontab"), root.get("timezone"), "crontab")
+    return None if timing is None else Schedule(cron=timing.cron, timezone=timing.timezone, is_once=is_once)
+
+
+class _Timing(Frozen):
+    """A valid cron expression and time zone."""
+
+    cron: str
+    timezone: str
+
+
+class _CatchUpRule(Frozen):
+    """Which missed runs to start later."""
+
+    mode: CatchUp
+    limit: int  # their maximum number
+    window_ms: int  # their maximum age
 
 
 def _name_in(report: DocumentReport, item: Node) -> str | None:
@@ -190,18 +202,19 @@ def _name_in(report: DocumentReport, item: Node) -> str | None:
     return None if node is None else name_field(report, node, item, "schedule.name")
 
 
-def _schedule(report: DocumentReport, node: Node, has_group: bool) -> Schedule | None:
+def _read_schedule(report: DocumentReport, node: Node, has_group: bool) -> Schedule | None:
     match node:
         case MapNode():
-            return _mapped(report, node, has_group)
+            return _read_mapping(report, node, has_group)
         case ScalarNode(kind=ScalarKind.TEXT):
-            return _timed(report, node, None, "schedule", lambda cron, zone: Schedule(cron=cron, timezone=zone))
+            timing = _read_timing(report, node, None, "schedule")
+            return None if timing is None else Schedule(cron=timing.cron, timezone=timing.timezone)
         case _:
             wrong_kind(report, node, "schedule", _EXPECTED, "for example, write schedule: '0 2 * * *'")
             return None
 
 
-def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule | None:
+def _read_mapping(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule | None:
     check_keys(report, node, SCHEDULE)
     if node.get("cron") is None:
         report.error(node, "no-cron", "the schedule has no 'cron'", "for example, write cron: '0 2 * * *'")
@@ -213,32 +226,29 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
             "remove either 'overlap' or 'concurrency'",
         )
     overlap = choice_field(report, node.get("overlap"), "schedule.overlap", Overlap)
-    catch_up, limit, window_ms = _catch_up(report, node.get("catch_up"))
+    catch_up = _read_catch_up(report, node.get("catch_up"))
     jitter_ms = _ms_field(report, node.get("jitter"), "schedule.jitter", JITTER_MAX_MS) or 0
-    parameters = _parameters(report, node.get("with"))
+    parameters = _read_parameters(report, node.get("with"))
     is_enabled = boolean_field(report, node.get("enabled"), "schedule.enabled", default=True)
     is_once = boolean_field(report, node.get("once"), "schedule.once")
-    return _timed(
-        report,
-        node.get("cron"),
-        node.get("timezone"),
-        "schedule.cron",
-        lambda cron, zone: Schedule(
-            cron=cron,
-            timezone=zone,
-            overlap=overlap or (Overlap.QUEUE if catch_up is CatchUp.ALL else Overlap.SKIP),
-            catch_up=catch_up,
-            limit=limit,
-            window_ms=window_ms,
-            jitter_ms=jitter_ms,
-            is_once=is_once,
-            is_enabled=is_enabled,
-            parameters=parameters,
-        ),
+    timing = _read_timing(report, node.get("cron"), node.get("timezone"), "schedule.cron")
+    if timing is None:
+        return None
+    return Schedule(
+        cron=timing.cron,
+        timezone=timing.timezone,
+        overlap=overlap or (Overlap.QUEUE if catch_up.mode is CatchUp.ALL else Overlap.SKIP),
+        catch_up=catch_up.mode,
+        limit=catch_up.limit,
+        window_ms=catch_up.window_ms,
+        jitter_ms=jitter_ms,
+        is_once=is_once,
+        is_enabled=is_enabled,
+        parameters=parameters,
     )
 
 
-def _parameters(report: DocumentReport, node: Node | None) -> dict[str, Any]:
+def _read_parameters(report: DocumentReport, node: Node | None) -> dict[str, Any]:
     """Read a schedule's `with`, the parameters of its runs."""
     with_node = map_field(report, node, "schedule.with")
     if with_node is None:
@@ -261,13 +271,8 @@ def _parameters(report: DocumentReport, node: Node | None) -> dict[str, Any]:
     return parameters
 
 
-def _timed(
-    report: DocumentReport, cron: Node | None, timezone: Node | None, label: str, made: Callable[[str, str], Schedule]
-) -> Schedule | None:
-    """Validate a schedule's cron expression and time zone, and return `made(cron, timezone)`.
-
-    `made` builds the `Schedule` from the two strings. If either is invalid, report an error and return None.
-    """
+def _read_timing(report: DocumentReport, cron: Node | None, timezone: Node | None, label: str) -> _Timing | None:
+    """Read a schedule's cron expression and time zone. If either is invalid, report an error and return None."""
     written = text_field(report, cron, label)
     zone = text_field(report, timezone, "timezone") or "UTC"
     is_zone = _is_valid(report, timezone, "bad-timezone", zone_named, zone)
@@ -280,7 +285,7 @@ def _timed(
         report.error(cron, "bad-cron", f"the crontab '{written}' matches no date", "check its year field")
     for warning in cron_step_warnings(parse_cron(written)):
         report.warn(cron, ODD_STEP, warning.message, warning.hint)
-    return made(written, zone)
+    return _Timing(cron=written, timezone=zone)
 
 
 def _is_valid(report: DocumentReport, node: Node | None, code: str, read: Callable[[str], object], text: str) -> bool:
@@ -295,8 +300,8 @@ def _is_valid(report: DocumentReport, node: Node | None, code: str, read: Callab
     return True
 
 
-def _catch_up(report: DocumentReport, node: Node | None) -> tuple[CatchUp, int, int]:
-    """Read `catch_up`. Return the mode, the maximum number of missed runs, and their maximum age in milliseconds."""
+def _read_catch_up(report: DocumentReport, node: Node | None) -> _CatchUpRule:
+    """Read `catch_up`, which is a mode or a mapping."""
     if isinstance(node, MapNode):
         check_keys(report, node, CATCH_UP)
         mode = choice_field(report, node.get("mode"), "catch_up.mode", CatchUp) or CatchUp.LAST
@@ -312,9 +317,10 @@ def _catch_up(report: DocumentReport, node: Node | None) -> tuple[CatchUp, int, 
             # Release 0.3.0 stored exactly these bounds as the defaults of `all`, so `Schedule.catch_up_bounds` replaces
             # them. Here the user has asked for them, so add 1 ms to keep them from being replaced.
             age_max_ms += 1
-        return mode, runs_max, age_max_ms
+        return _CatchUpRule(mode=mode, limit=runs_max, window_ms=age_max_ms)
     mode = choice_field(report, node, "schedule.catch_up", CatchUp) or CatchUp.NONE
-    return mode, *default_bounds(mode)
+    default_limit, default_ms = default_bounds(mode)
+    return _CatchUpRule(mode=mode, limit=default_limit, window_ms=default_ms)
 
 
 def _shortest_gap_ms(schedule: Schedule) -> int:

@@ -27,9 +27,26 @@ from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.variants import and_variants
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened, walk_nodes
-from pistage.value import Mutable, field, replace
+from pistage.value import Frozen, Mutable, field, replace
 
 _PRECEDING_WORDS_MAX = 20  # how far back a command is searched for words such as `sh -c`
+
+
+class _Code(Frozen):
+    """A part of a script or command that runs as code."""
+
+    lines: list[ScalarNode]
+    # Text to put before the lines when their quoting is analyzed. It is empty for shell code. For another language, as
+    # after `python -c`, it is shell syntax that makes the quoting count as unknown.
+    prefix: str = ""
+
+
+class _ChosenImage(Frozen):
+    """An image whose registry or namespace comes from a `STRANGER`."""
+
+    report: DocumentReport
+    node: Node
+    parameter: str
 
 
 class ScriptChecks(Mutable, kw_only=False):
@@ -41,7 +58,7 @@ class ScriptChecks(Mutable, kw_only=False):
 
     segments_of: Callable[[str], Sequence[Segment]]
     injected: list[TaintedText] = field(default_factory=list)
-    _chosen_images: list[tuple[DocumentReport, Node, str]] = field(default_factory=list)
+    _chosen_images: list[_ChosenImage] = field(default_factory=list)
     _fuel: Fuel = field(default_factory=Fuel)  # limits the work of the extra renderings that these checks do
 
     def foreign_in(
@@ -54,23 +71,22 @@ class ScriptChecks(Mutable, kw_only=False):
         """
         lines = _scalars_in(node)
         if not is_strict:  # in lint, inputs have no values yet
-            return tuple(
-                dict.fromkeys(one for line in lines for one in unquoted_inputs_in(self._segments(line), scope))
-            )
-        _, found = self._traced(lines, scope, report)
+            inputs = (text for line in lines for text in unquoted_inputs_in(self._segments(line), scope))
+            return tuple(dict.fromkeys(inputs))
+        _, inserted = self._render(lines, scope, report)
         if isinstance(node, ScalarNode):
-            return tuple(found)
-        # `printed` is a string as it was rendered, and `at` is its offset in the joined lines. That offset says nothing
-        # about a list or a mapping. Without `printed`, it counts as unknown.
-        return tuple(replace(one, printed=None) for one in found)
+            return tuple(inserted)
+        # The offsets refer to the joined lines, and say nothing about a list or a mapping. Without `printed`, the
+        # string as it was rendered, an offset counts as unknown.
+        return tuple(replace(text, printed=None) for text in inserted)
 
     def warn(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
         """Warn in lint if a script inserts a free-text input without the shell-quoting filter `q`.
 
         A run would reject any value of that input that contains shell syntax.
         """
-        for line in (line for _, lines in _scripts_in(node, words_before) for line in lines):
-            for name in dict.fromkeys(one.name for one in unquoted_inputs_in(self._segments(line), scope)):
+        for line in (line for code in _code_parts_of(node, words_before) for line in code.lines):
+            for name in dict.fromkeys(tainted.name for tainted in unquoted_inputs_in(self._segments(line), scope)):
                 message = f"'.{shortened(name)}' is free text in this script, so shell syntax in it is rejected"
                 report.warn(line, "unquoted-input", message, _how_to_read(name))
 
@@ -83,20 +99,20 @@ class ScriptChecks(Mutable, kw_only=False):
 
         `words_before` is None for a script. For a command, pass the words of the entrypoint, such as `["sh", "-c"]`.
         """
-        if not any(one.has_syntax for entry in scope.entries.values() for one in entry.foreign):
+        if not any(tainted.has_syntax for entry in scope.entries.values() for tainted in entry.foreign):
             return
         if scope.is_skipped:
             return
-        for prefix, lines in _scripts_in(node, words_before):
-            script, inserted = self._traced(lines, scope, report, prefix)
+        for code in _code_parts_of(node, words_before):
+            script, inserted = self._render(code.lines, scope, report, code.prefix)
             # `code_in` yields each string that the shell would run as code, with a metacharacter that causes this.
-            for one, character in code_in(script, inserted):
-                if one.giver is ValueSupplier.STRANGER:
-                    message = f"the value of '{shortened(one.name)}' has {character!r}, which is shell syntax here"
-                    hint = f"give a value without it; or, in the pipeline, {_how_to_read(one.name)}"
-                    report.error(lines[0], "shell-syntax", message, hint)
+            for tainted, character in code_in(script, inserted):
+                if tainted.giver is ValueSupplier.STRANGER:
+                    message = f"the value of '{shortened(tainted.name)}' has {character!r}, which is shell syntax here"
+                    hint = f"give a value without it; or, in the pipeline, {_how_to_read(tainted.name)}"
+                    report.error(code.lines[0], "shell-syntax", message, hint)
                 else:
-                    self.injected.append(one)
+                    self.injected.append(tainted)
 
     def check_image(self, node: Node | None, scope: Scope, report: DocumentReport) -> None:
         """Record the untrusted parameters that could select the registry or namespace of a container image.
@@ -106,11 +122,11 @@ class ScriptChecks(Mutable, kw_only=False):
         """
         if not isinstance(node, ScalarNode) or scope.is_skipped:
             return
-        image, inserted = self._traced([node], scope, report)
-        for one in publishers_in(image, inserted):  # the strings within `ghcr.io/shop` of `ghcr.io/shop/app:1`
-            self.injected.append(one)
-            if one.giver is ValueSupplier.STRANGER:
-                self._chosen_images.append((report, node, one.name))
+        image, inserted = self._render([node], scope, report)
+        for tainted in publishers_in(image, inserted):  # the strings within `ghcr.io/shop` of `ghcr.io/shop/app:1`
+            self.injected.append(tainted)
+            if tainted.giver is ValueSupplier.STRANGER:
+                self._chosen_images.append(_ChosenImage(report=report, node=node, parameter=tainted.name))
 
     def refuse_chosen_images(self, plan: Plan) -> None:
         """Report an error for each container image whose registry or namespace comes from a `STRANGER`.
@@ -118,53 +134,48 @@ class ScriptChecks(Mutable, kw_only=False):
         Nothing is reported if the plan has no access to anything sensitive that outlasts the run, such as secrets or a
         deployment.
         """
-        if not self._chosen_images or not (access := _access_of(plan)):
+        if not self._chosen_images or not (access := _sensitive_access_of(plan)):
             return
-        for report, node, name in self._chosen_images:
-            message = (
-                f"the free text of '{shortened(name)}' selects the publisher of this image, and the run has {access}"
-            )
+        for image in self._chosen_images:
+            name = shortened(image.parameter)
+            message = f"the free text of '{name}' selects the publisher of this image, and the run has {access}"
             hint = "give the input 'options' or a 'pattern', or insert it only as the tag"
-            report.error(node, "free-text", message, hint)
+            image.report.error(image.node, "free-text", message, hint)
 
-    def _traced(
+    def _render(
         self, lines: Sequence[ScalarNode], scope: Scope, report: DocumentReport, prefix: str = ""
     ) -> tuple[str, list[TaintedText]]:
         """Render `lines` and append them to `prefix`. Return the text, and the untrusted strings with their offsets.
 
         If no line can contain an untrusted string, nothing is rendered and the text is "".
         """
-        found: list[TaintedText] = []
+        inserted: list[TaintedText] = []
         has_template = any(is_template(line.text) for line in lines)
-        if not has_template or not any(one.foreign for one in scope.entries.values()):
-            return "", found
+        if not has_template or not any(entry.foreign for entry in scope.entries.values()):
+            return "", inserted
         script = prefix
         for line in lines:
             try:
-                text, texts = render_with_taint(self._segments(line), scope, self._fuel)
+                rendered_line, in_line = render_with_taint(self._segments(line), scope, self._fuel)
             except TemplateError as error:  # normal rendering reports all other errors
                 if error.code == "template-too-large":
                     report.error(line, error.code, error.message, error.hint)
                 continue
-            found += (replace(one, at=len(script) + one.at) for one in texts)
-            script += text + "\n"
-        return script, found
+            inserted += (replace(tainted, at=len(script) + tainted.at) for tainted in in_line)
+            script += rendered_line + "\n"
+        return script, inserted
 
     def _segments(self, line: ScalarNode) -> Sequence[Segment]:
         return self.segments_of(line.text) if is_template(line.text) else [line.text]
 
 
-def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tuple[str, list[ScalarNode]]]:
+def _code_parts_of(node: Node, words_before: Sequence[str] | None) -> Iterator[_Code]:
     """Yield the parts of a script or command that run as code, for the script injection check.
 
     A script is code throughout. In a command, only an argument such as the one after `sh -c` is code.
-
-    Each result is a pair (prefix, lines). The check prepends the prefix to the lines before analyzing their quoting.
-    The prefix is empty for shell code. For code in another language, such as the argument of `python -c`, the prefix is
-    shell syntax that makes the check treat the quoting as unknown.
     """
     if words_before is None or not isinstance(node, ListNode):  # a script, or a command that is not a list of words
-        yield "", _scalars_in(node)
+        yield _Code(lines=_scalars_in(node))
         return
     words = list(words_before)
     for word in _scalars_in(node):
@@ -175,7 +186,7 @@ def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tupl
         # `script_for` judges by the preceding words, and returns None if they do not make this word code.
         prefix = "" if is_script_for_image else script_for(words[-_PRECEDING_WORDS_MAX:])
         if prefix is not None:
-            yield prefix, [word]
+            yield _Code(lines=[word], prefix=prefix)
         words.append(word.text)
 
 
@@ -188,7 +199,7 @@ def _how_to_read(name: str) -> str:
     return f'write "${variable_of(name)}", or {{{{ .{name} | q }}}} outside of quotes'
 
 
-def _access_of(plan: Plan) -> str:
+def _sensitive_access_of(plan: Plan) -> str:
     """Return a phrase for something sensitive that the plan can access, such as "secrets" or "a deployment", or "" if
     there is nothing.
 

@@ -12,6 +12,7 @@ successes, which are retained.
 from __future__ import annotations
 
 import json
+from collections.abc import Set
 from typing import Final, NamedTuple
 
 from pistage.core.machine import deployment_tests
@@ -25,7 +26,7 @@ from pistage.core.plans.dependents import all_needs_of, dependents_of
 #: Selects a run's successful or 'kept' deployments that have tests. `IS_BEING_TESTED` is true while a test is still
 #: under way. The last three columns identify the environment. The unary `+` keeps SQLite from choosing an index on
 #: `state`.
-_WITH_TESTS: Final = f"""
+_DEPLOYMENTS_WITH_TESTS: Final = f"""
 SELECT position, task, tests, state = 'kept', {IS_BEING_TESTED}, project, environment, scope FROM deployment
 WHERE run_id = ? AND tests IS NOT NULL AND +state IN ('succeeded', 'kept') ORDER BY position
 """
@@ -36,14 +37,14 @@ SELECT name, position, needs, instr(spec, '"approval":{'),
   IIF(may_fail IS 1 AND state IN ('failed', 'lost'), 'succeeded', state)
 FROM task WHERE run_id = ? AND leg_of IS NULL
 """
-_SET: Final = "UPDATE deployment SET is_untested = ? WHERE run_id = ? AND position = ?"
+_SET_IS_UNTESTED: Final = "UPDATE deployment SET is_untested = ? WHERE run_id = ? AND position = ?"
 #: Marks the latest started deployment of an environment as tested. `HERE` selects the deployments to the environment
 #: with the project ?1, the name ?2 and the scope ?3. `begun` numbers them in the order of their start.
-_RETESTED: Final = f"""
+_MARK_LATEST_AS_TESTED: Final = f"""
 UPDATE deployment SET is_untested = 0 WHERE id = (SELECT id FROM deployment WHERE {HERE} ORDER BY begun DESC LIMIT 1)
 """
 #: Selects the successful deployments of runs that have not succeeded, whose tests may therefore have failed.
-_IN_DOUBT: Final = """
+_DEPLOYMENTS_OF_UNSUCCESSFUL_RUNS: Final = """
 SELECT run_id, position, task, tests, is_kept, run.state IN ('failed', 'lost')
 FROM deployment JOIN run ON run.id = run_id
 WHERE deployment.state = 'succeeded' AND run.state != 'succeeded' ORDER BY deployment.id
@@ -52,16 +53,16 @@ WHERE deployment.state = 'succeeded' AND run.state != 'succeeded' ORDER BY deplo
 
 def update(tx: Transaction, run_id: str) -> None:
     """Recompute `is_untested` for the deployments of a run whose tasks have changed."""
-    rows = tx.db.execute(_WITH_TESTS, (run_id,)).fetchall()
+    rows = tx.db.execute(_DEPLOYMENTS_WITH_TESTS, (run_id,)).fetchall()
     # Masters track good releases only since the version that can pause environments, which `has_pauses` checks for.
     if not rows or not has_pauses(tx.db):
         return
     for position, task, tests, is_retest, is_being_tested, *environment_key in rows:
         key = TaskKey(run_id, position, task)
         is_untested = is_being_tested or not _have_passed(tx, key, tests, is_retest=is_retest)
-        tx.db.execute(_SET, (is_untested, run_id, position))
+        tx.db.execute(_SET_IS_UNTESTED, (is_untested, run_id, position))
         if is_retest and not is_untested:  # the tests have passed against the environment's current deployment
-            tx.db.execute(_RETESTED, environment_key)
+            tx.db.execute(_MARK_LATEST_AS_TESTED, environment_key)
 
 
 def adopt(tx: Transaction) -> None:
@@ -69,7 +70,8 @@ def adopt(tx: Transaction) -> None:
 
     To bound the cost, only retained deployments have their tasks read. The others are untested if their run failed.
     """
-    for run_id, position, task, stored_tests, is_retained, has_failed in tx.db.execute(_IN_DOUBT).fetchall():
+    rows = tx.db.execute(_DEPLOYMENTS_OF_UNSUCCESSFUL_RUNS).fetchall()
+    for run_id, position, task, stored_tests, is_retained, has_failed in rows:
         key = TaskKey(run_id, position, task)
         is_untested = has_failed
         if is_retained:
@@ -79,7 +81,7 @@ def adopt(tx: Transaction) -> None:
             is_untested = not _have_passed(tx, key, tests)
             # `record` also wrote them to the column `tests`, which must stay NULL for a replaced deployment.
             tx.db.execute("UPDATE deployment SET tests = ? WHERE run_id = ? AND position = ?", (stored_tests, *key.id))
-        tx.db.execute(_SET, (is_untested, *key.id))
+        tx.db.execute(_SET_IS_UNTESTED, (is_untested, *key.id))
 
 
 class _TaskRow(NamedTuple):
@@ -93,24 +95,24 @@ class _TaskRow(NamedTuple):
 
 
 def _have_passed(tx: Transaction, key: TaskKey, tests: str, *, is_retest: bool = False) -> bool:
-    """Return whether the tests of the deployment `key` have passed, together with the tasks that they need.
-
-    `tests` holds the tests' positions, as in ",3,4,". No test may have failed. But a test that needs a manual approval
-    (a "gate") does not have to have run, and neither do the tests that depend on it.
-
-    In a retest, every test must have passed. Otherwise a retest could clear a gate's earlier failure without running
-    that gate.
-    """
+    """Return whether the tests of the deployment `key` have passed. `tests` holds their positions, as in ",3,4,"."""
     tasks = [_TaskRow(*row) for row in tx.db.execute(_TASKS, (key.run_id,)).fetchall()]
     positions = set(tests.split(","))
-    needs = {task.name: json.loads(task.needs) for task in tasks}
+    test_tasks = [task for task in tasks if str(task.position) in positions]
+    required = _required_tasks(key.name, test_tasks, tasks, is_retest=is_retest)
+    if any(test.state in {State.FAILED, State.LOST} for test in test_tasks):
+        return False
     states = {task.name: task.state for task in tasks}
-    test_names = {task.name for task in tasks if str(task.position) in positions}
-    with_approval = {task.name for task in tasks if task.has_approval}
-    gates = set() if is_retest else test_names & with_approval
-    required_tests = test_names - gates - dependents_of(gates, needs)
-    tests_and_their_needs = all_needs_of(required_tests, needs)
-    deployment_and_its_needs = all_needs_of([key.name], needs)
-    must_pass = tests_and_their_needs - deployment_and_its_needs
-    has_failed = any(states[name] in {State.FAILED, State.LOST} for name in test_names)
-    return not has_failed and all(states[name] in {State.SUCCEEDED, State.SKIPPED} for name in must_pass)
+    return all(states[name] in {State.SUCCEEDED, State.SKIPPED} for name in required)
+
+
+def _required_tasks(deployment: str, tests: list[_TaskRow], tasks: list[_TaskRow], *, is_retest: bool) -> Set[str]:
+    """Return the tasks that must have passed: the tests and what they need, apart from the deployment and its needs.
+
+    A test that needs a manual approval (a "gate") does not have to have run, and neither do the tests that depend on
+    it. In a retest, every test is required. Otherwise a retest could clear a gate's earlier failure without running it.
+    """
+    needs = {task.name: json.loads(task.needs) for task in tasks}
+    gates = set() if is_retest else {test.name for test in tests if test.has_approval}
+    required_tests = {test.name for test in tests} - gates - dependents_of(gates, needs)
+    return all_needs_of(required_tests, needs) - all_needs_of([deployment], needs)

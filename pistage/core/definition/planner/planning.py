@@ -1,120 +1,50 @@
 """Planner entry points: `build_plan` turns a file into a plan, and `lint_pipeline` checks it without parameters.
 
-Terms:
+Both configure and run a `PlanningPass`. `build_plan` then restricts the plan's secrets, and leaves out the fields that
+older masters cannot read. `lint_pipeline` runs up to two more passes, with sample values.
 
 - A "slip" is a probable mistake, such as a misspelled key. It is an error in a new file, and a warning in a stored one.
 - A `todo` is a key that marks what `pistage import` could not convert. It makes its task fail.
-- A "remote run" runs a user's uploaded working tree on the cluster.
-- Some imported names, such as `plan_groups`, call a task a "group". `uses` is the older name of the key `tasks`.
-
-Four kinds of options control `build_plan`.
-
-The run and its environment:
-
-- `actions` returns an action by name, and `languages` lists the available script languages.
-- `parameters` are the run's parameters. `start_node` overrides the start task that the file sets.
-- `default_image` is for steps without an image. If it is "", those steps need an agent without containers.
-- `scheduled` is the run's logical date. Without it, `now_ms` is used (see `_Planner.dated`).
-- `upstream` is the value of `.after`, for a run that an `after` trigger starts.
-- `parse` turns YAML text into a tree, and may cache it. `bytes_max` limits the size of the file.
-
-How strictly the file is checked:
-
-- `is_stored`: the file was already accepted, so slips in it are only warnings.
-- `is_unattended`: a trigger starts the run, so slips in both the file and the parameters are only warnings.
-- `rejects_unknown_keys`: ignored keys count as slips, as in a strict project.
-- `check_import` reports on a file of GitHub Actions or GitLab CI. The converters are not part of `core`, so callers
-  that show diagnostics pass `pistage.importers.diagnostics.check_import`.
-
-Compatibility with older masters:
-
-- `may_share`: store shared parameters once per task. Without it, every released version can read the plan.
-- `has_caption`: add the title and parameters that lists of runs show, which needs masters of version 5.
-- `marks_computed_lists`: record which matrix lists a template or `exclude` may shrink, which needs version 8.
-- `has_parameters`: add the parameters that downstream runs read, which needs masters of version 7.
-- `knows_approvals`: every master supports approvals. Otherwise an approval is an error.
-- `may_refuse_tasks`: every master can fail a single task. Otherwise a `todo` is an error.
-
-Secret and untrusted parameters:
-
-- `names_secrets`: a parameter can be `{from_secret: NAME}`.
-- `keeps_parameters`: the parameters will be stored unchanged, so secret ones must use `from_secret`.
-- `secret_suffix` returns the suffix of the secret name that is generated for a supplied value.
-- `foreign` names the parameters that come from a webhook payload or a user with the runner role. Using them as code
-  is an error. With a `commit`, so is any use that could select code.
-
-A request for a secret is "exposed" if the user who starts the run could read the value. The masters deny such a request
-any secret that is restricted to a registered action, so `with_exposed_secrets` takes these secrets away from a plan.
+- A request for a secret is "exposed" if the user who starts the run could read the value. The masters deny such a
+  request any secret that is restricted to a registered action.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import Any, Literal
 
 from pistage.core import limits
-from pistage.core.cron.days import is_latest, logical_time
-from pistage.core.definition.document.declaration import read_keys
-from pistage.core.definition.document.fields import name_field
 from pistage.core.definition.document.findings import (
-    PORTING_FINDINGS_MAX,
-    DocumentReport,
     Finding,
     LintReport,
     StopError,
 )
-from pistage.core.definition.document.names import with_plain_spaces
-from pistage.core.definition.document.tasks_key import tasks_key_of
-from pistage.core.definition.keys.levels import HOMES, OF_PLAN
-from pistage.core.definition.other_tools.documents import ImportCheck, OtherTool, suggest_import, tool_of
-from pistage.core.definition.other_tools.interpolation import check_texts
-from pistage.core.definition.other_tools.layout import with_tasks_key
-from pistage.core.definition.planner.agent_expression_checks import check_agent_expressions, check_agent_labels
-from pistage.core.definition.planner.approvals import check_approvals, check_deployments, check_start
-from pistage.core.definition.planner.graph import colocation_groups, upstream_of, with_needs_past_skipped
-from pistage.core.definition.planner.input_validation import check_scheduled
-from pistage.core.definition.planner.matrix_checks import check_legs
+from pistage.core.definition.keys.levels import HOMES
+from pistage.core.definition.other_tools.documents import ImportCheck, suggest_import
 from pistage.core.definition.planner.optional_secrets import has_optional_secrets, settle_optional_secrets
 from pistage.core.definition.planner.path_filters import fingerprints_of, with_changed_tasks
-from pistage.core.definition.planner.pipeline_json import NAMELESS, plan_pipeline
-from pistage.core.definition.planner.plan_parts import PlanParts
-from pistage.core.definition.planner.tasks import plan_groups
-from pistage.core.definition.readers.afters import afters_field
-from pistage.core.definition.readers.schedules import Schedules, schedules_field
-from pistage.core.definition.repository.events import Events, parts_of_on
-from pistage.core.definition.repository.files import name_by_file, run_name
-from pistage.core.definition.repository.filters import NameFilter
-from pistage.core.definition.source.library import Actions, Library, dialect_of
-from pistage.core.definition.source.loading import Document, TreeReader, read_document
-from pistage.core.definition.source.parsing import parse_pistages
-from pistage.core.definition.templates.git_values import git_parameter
-from pistage.core.definition.templates.parameter_checks import given_value
-from pistage.core.definition.templates.rendering import Renderer
+from pistage.core.definition.planner.planning_pass import PlanningPass
+from pistage.core.definition.readers.schedules import Schedules
+from pistage.core.definition.repository.events import Events
+from pistage.core.definition.source.library import Actions
+from pistage.core.definition.source.loading import TreeReader
 from pistage.core.definition.templates.schedule_values import SAMPLE_TIME
-from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope, ScopedParameter, ValueSupplier
-from pistage.core.definition.templates.secret_values import with_stored_secrets
-from pistage.core.definition.templates.taint import mark_tainted
-from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
-from pistage.core.definition.templates.upstream_values import upstream_parameter
-from pistage.core.definition.templates.values import TemplateError, Value
-from pistage.core.plans.calls import tasks_within
-from pistage.core.plans.captions import Caption
-from pistage.core.plans.dependents import dependents_of
-from pistage.core.plans.env_files import names_schedule
+from pistage.core.definition.templates.scope import (
+    GIVEN_TO_RUN,  # noqa: F401 - a released name of this module
+    ValueSupplier,
+)
+from pistage.core.definition.templates.values import Value
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.plan import Plan, Task
+from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.transforms import with_exposed_secrets, without_caches, without_computed_lists
-from pistage.core.repositories.commits import DIRECTORY, Commit
-from pistage.core.sparse import sparse_size
+from pistage.core.repositories.commits import Commit
 from pistage.core.trigger_settings import After
 from pistage.core.values.documents import read_tree
-from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, ScalarNode, SourcePosition, shortened
+from pistage.core.values.nodes import ScalarNode, shortened
 from pistage.value import Frozen, Hidden, field, replace
-
-_NO_TIME = 0  # `_Planner.now_ms` if the run has its own logical date, or if the caller gave no time
 
 
 class PlanningResult(Frozen):
@@ -169,43 +99,43 @@ class Lint(Frozen):
 def build_plan(
     text: str | bytes,
     *,
-    actions: Actions,
+    actions: Actions,  # returns an action by name
     parameters: Mapping[str, object] | None = None,
-    start_node: str | None = None,
-    languages: Mapping[str, Language] = DEFAULTS,
-    default_image: str = "",
-    bytes_max: int = limits.DOCUMENT_BYTES_MAX,
-    is_stored: bool = False,
-    is_unattended: bool = False,
-    may_share: bool = True,
-    names_secrets: bool = False,
-    keeps_parameters: bool = False,
-    secret_suffix: Callable[[str], str] | None = None,
-    knows_approvals: bool = True,
-    may_refuse_tasks: bool = True,
+    start_node: str | None = None,  # overrides the start task that the file sets
+    languages: Mapping[str, Language] = DEFAULTS,  # the available script languages
+    default_image: str = "",  # for steps without an image; with "", they need an agent without containers
+    bytes_max: int = limits.DOCUMENT_BYTES_MAX,  # limits the size of the file
+    is_stored: bool = False,  # the file was already accepted, so slips in it are only warnings
+    is_unattended: bool = False,  # a trigger starts the run, so slips in the file and the parameters are only warnings
+    may_share: bool = True,  # store shared parameters once per task, which some released versions cannot read
+    names_secrets: bool = False,  # a parameter can be `{from_secret: NAME}`
+    keeps_parameters: bool = False,  # the parameters will be stored unchanged, so secret ones must use `from_secret`
+    secret_suffix: Callable[[str], str] | None = None,  # gives the suffix of the generated name of a secret value
+    knows_approvals: bool = True,  # every master supports approvals; otherwise an approval is an error
+    may_refuse_tasks: bool = True,  # every master can fail a single task; otherwise a `todo` is an error
     commit: Commit | None = None,
-    has_fingerprints: bool = False,
-    has_caption: bool = False,
-    has_parameters: bool = False,
-    marks_computed_lists: bool = False,
-    upstream: Mapping[str, Value] | None = None,
-    foreign: Collection[str] = (),
-    parse: TreeReader = read_tree,
-    scheduled: ScheduledTime | None = None,
-    now_ms: int = 0,
-    rejects_unknown_keys: bool = False,
-    check_import: ImportCheck = suggest_import,
+    has_fingerprints: bool = False,  # add a hash of each task, by which `path_filters.with_skips` skips unchanged ones
+    has_caption: bool = False,  # add the title and parameters that lists of runs show (masters of version 5)
+    has_parameters: bool = False,  # add the parameters that downstream runs read (masters of version 7)
+    marks_computed_lists: bool = False,  # record which matrix lists a template or `exclude` may shrink (version 8)
+    upstream: Mapping[str, Value] | None = None,  # the value of `.after`, for a run that an `after` trigger starts
+    foreign: Collection[str] = (),  # the parameters that come from a webhook payload or a user with the runner role
+    parse: TreeReader = read_tree,  # turns YAML text into a tree, and may cache it
+    scheduled: ScheduledTime | None = None,  # the run's logical date
+    now_ms: int = 0,  # serves as the logical date if `scheduled` is None
+    rejects_unknown_keys: bool = False,  # ignored keys count as slips, as in a strict project
+    check_import: ImportCheck = suggest_import,  # reports on a GitHub or GitLab file; see `importers.diagnostics`
 ) -> PlanningResult:
     """Plan a pipeline file. Raise PistageError `invalid`, with all diagnostics in its details, if it has errors.
 
-    The module docstring describes the options for the run, strictness, older masters and secrets. With a `commit`,
-    `text` is its file `commit.git.file`, and slips are always errors. The plan gets the Git context and its tasks get a
-    checkout. The event is not matched against `on`. `has_fingerprints` adds a hash of each task's definition, which
-    `path_filters.with_skips` needs later to skip the tasks that have not changed.
+    With a `commit`, `text` is its file `commit.git.file`, and slips are always errors. The plan gets the Git context
+    and its tasks get a checkout. The event is not matched against `on`.
+
+    Using a `foreign` parameter as code is an error. With a `commit`, so is any use that could select code.
     """
-    forgives_mistakes = (is_stored or is_unattended) and commit is None
-    lint_report = LintReport(is_stored=forgives_mistakes, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
-    planner = _Planner(lint_report, actions, languages, bytes_max, is_strict=True, is_unattended=is_unattended)
+    forgives_slips = (is_stored or is_unattended) and commit is None
+    lint_report = LintReport(is_stored=forgives_slips, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
+    planner = PlanningPass(lint_report, actions, languages, bytes_max, is_lint=False, is_unattended=is_unattended)
     planner.check_import = check_import
     planner.library.default_image = default_image
     planner.library.commit = commit
@@ -214,14 +144,17 @@ def build_plan(
     planner.set_secret_rules(secret_suffix, foreign, names_secrets=names_secrets, keeps_parameters=keeps_parameters)
     planner.set_origin(scheduled, now_ms, upstream)
 
-    plan = planner.plan(text, parameters or {}, start_node)
-    if planner.lint_report.errors or plan is None:
+    draft = planner.plan(text, parameters or {}, start_node)
+    if planner.lint_report.errors or draft is None:
         raise planner.lint_report.refusal()
-    guarded = _guarded(planner, plan, actions, has_fingerprints=has_fingerprints)
-    final = _with_newer_fields(
-        planner, guarded, has_parameters=has_parameters, has_caption=has_caption, marks_lists=marks_computed_lists
-    )
-    return _planned(planner, final, unsettled=plan)
+    # An optional secret becomes required if the task may get it, and otherwise an empty variable.
+    plan = settle_optional_secrets(draft, actions, planner.lint_report.for_document())
+    plan = _restricted_if_injected(planner, plan, actions)
+    plan = _with_fingerprints(planner, plan) if has_fingerprints else plan
+    plan = replace(plan, parameters=planner.parameters) if has_parameters else plan
+    plan = plan if marks_computed_lists else without_computed_lists(plan)
+    plan = replace(plan, caption=planner.caption) if has_caption else plan
+    return _result_of(planner, plan, draft)
 
 
 def lint_pipeline(
@@ -248,8 +181,8 @@ def lint_pipeline(
         is_stored=is_stored and commit is None, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys
     )
 
-    def check(report: LintReport, time: ScheduledTime | None, *, assumes_text: bool = False) -> _Planner:
-        planner = _Planner(report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_strict=False)
+    def run_pass(report: LintReport, time: ScheduledTime | None, *, assumes_text: bool = False) -> PlanningPass:
+        planner = PlanningPass(report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_lint=True)
         planner.knows_approvals = knows_approvals
         planner.library.commit = None if commit is None else replace(commit, changed=None)
         planner.foreign = frozenset(foreign)
@@ -259,25 +192,41 @@ def lint_pipeline(
         planner.plan(text, parameters={}, start_node=None, names=given)
         return planner
 
-    planner = check(lint_report, time=None)
+    planner = run_pass(lint_report, time=None)
     # The first pass could not evaluate templates that read the date, so check again with a sample date.
     if planner.renderer.is_dated and not lint_report.errors:
-        dated = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), SAMPLE_TIME)
+        with_sample_date = run_pass(LintReport(is_stored=lint_report.is_stored, homes=HOMES), SAMPLE_TIME)
         with suppress(StopError):
-            for finding in _errors_for_any_date(dated.lint_report):
+            for finding in _errors_for_any_date(with_sample_date.lint_report):
                 lint_report.add(finding)
     # Some input may accept arbitrary text from the user who starts a run. Check again as if such text had been given,
     # and warn about each place where the run would then be rejected.
     if planner.renderer.takes_text and not lint_report.errors:
-        started = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), time=None, assumes_text=True)
-        for finding in started.lint_report.errors:
+        with_free_text = run_pass(
+            LintReport(is_stored=lint_report.is_stored, homes=HOMES), time=None, assumes_text=True
+        )
+        for finding in with_free_text.lint_report.errors:
             if finding.code == "free-text":
                 message = f"a start that gives free text to an input will be rejected: {finding.message}"
                 lint_report.add(replace(finding, severity="warning", message=message))
     return _lint_of(planner)
 
 
-def _lint_of(planner: _Planner) -> Lint:
+def checked_pipeline_name(text: str | bytes, *, check_import: ImportCheck = suggest_import) -> str:
+    """Return the name under which a file would be registered. Raise PistageError `invalid` if the file has errors.
+
+    The actions that it calls are not checked.
+    """
+    result = lint_pipeline(text, actions=None, check_import=check_import)
+    if result.errors or result.name is None:
+        lint_report = LintReport()
+        for finding in result.findings:
+            lint_report.add(finding)
+        raise lint_report.refusal()
+    return result.name
+
+
+def _lint_of(planner: PlanningPass) -> Lint:
     document = planner.document
     return Lint(
         findings=planner.lint_report.findings,
@@ -307,440 +256,7 @@ def _errors_for_any_date(report: LintReport) -> list[Finding]:
     return [one for one in report.errors if one.code == "bad-template" or (one.action, one.path) in report.mistyped]
 
 
-def checked_pipeline_name(text: str | bytes, *, check_import: ImportCheck = suggest_import) -> str:
-    """Return the name under which a file would be registered. Raise PistageError `invalid` if the file has errors.
-
-    The actions that it calls are not checked.
-    """
-    result = lint_pipeline(text, actions=None, check_import=check_import)
-    if result.errors or result.name is None:
-        lint_report = LintReport()
-        for finding in result.findings:
-            lint_report.add(finding)
-        raise lint_report.refusal()
-    return result.name
-
-
-class _Planner:
-    """One pass over a pipeline file. The caller sets the options, calls `plan`, and reads the other results afterwards.
-
-    `is_strict` is true when planning a run, whose parameters are all known. In lint it is false, and values that
-    depend on the run stay unknown. It is unrelated to strict projects.
-
-    The dialect "pistages" is the YAML syntax, and "pipeline" is pipeline JSON.
-    """
-
-    def __init__(
-        self,
-        lint_report: LintReport,
-        actions: Actions | None,
-        languages: Mapping[str, Language],
-        bytes_max: int,
-        *,
-        is_strict: bool,
-        is_unattended: bool = False,
-    ) -> None:
-        self.lint_report = lint_report
-        self._is_unattended = is_unattended
-        self.names_secrets = False
-        self.now_ms = _NO_TIME  # the current time, if it serves as the run's logical date
-        self.foreign: frozenset[str] = frozenset()
-        self.knows_approvals = True
-        self.check_import: ImportCheck = suggest_import  # see the module docstring for this and the options above
-        self.is_cut = False  # a result: the pass stopped at the error limit
-        self.renderer = Renderer(is_strict)
-        self.library = Library(actions, lint_report, is_strict, languages=languages)
-        self._bytes_max = bytes_max
-        # The remaining attributes are results, which `plan` fills in.
-        self.document: Document | None = None
-        self.name: str | None = None
-        self.dialect: str | None = None
-        self.images_missing: tuple[str, ...] = ()
-        self.schedules: Schedules = {}
-        self.afters: tuple[After, ...] = ()
-        self.events: Events | None = None
-        self.paths: Mapping[str, NameFilter] = {}  # the `paths` filter of each task that has one
-        self.with_changed: frozenset[str] = frozenset()  # the names of the tasks that have the key `changed`
-        self.caption: Caption | None = None
-        self.parameters: Mapping[str, str] = {}
-        self.approvers: tuple[str, ...] = ()
-
-    def set_compatibility(self, *, may_share: bool, knows_approvals: bool, may_refuse_tasks: bool) -> None:
-        """Restrict the planner to what every master of the cluster supports."""
-        self.renderer.may_share = may_share
-        self.knows_approvals = knows_approvals
-        self.lint_report.defers_todos = may_refuse_tasks  # a `todo` then fails only its task, during the run
-
-    def set_secret_rules(
-        self,
-        secret_suffix: Callable[[str], str] | None,
-        foreign: Collection[str],
-        *,
-        names_secrets: bool,
-        keeps_parameters: bool,
-    ) -> None:
-        """Set how secret and untrusted parameters are treated."""
-        self.names_secrets = names_secrets
-        self.foreign = frozenset(foreign)
-        self.renderer.keeps_parameters = keeps_parameters
-        if secret_suffix is not None:
-            self.renderer.secrets.suffix_of = secret_suffix
-
-    def set_origin(self, scheduled: ScheduledTime | None, now_ms: int, upstream: Mapping[str, Value] | None) -> None:
-        """Tell the templates what starts the run, and for which time.
-
-        Set `library.commit` and `renderer.keeps_parameters` first, since they decide whether the run is manual.
-        """
-        self.now_ms = _NO_TIME if scheduled else now_ms
-        self.renderer.time = scheduled
-        if self.library.commit is not None:
-            self.renderer.is_manual = self.library.commit.git.as_seen.event is GitEvent.MANUAL
-        else:
-            # With `keeps_parameters`, the file is planned to check a trigger that will store these parameters.
-            is_triggered = self._is_unattended or self.renderer.keeps_parameters or scheduled
-            self.renderer.is_manual = not is_triggered
-        # A scheduled run is the latest as long as the schedule's next time has not come yet.
-        self.renderer.is_latest = scheduled is None or is_latest(scheduled, now_ms)
-        self.renderer.upstream = None if upstream is None else upstream_parameter(upstream)
-
-    def plan(
-        self, text: str | bytes, parameters: Mapping[str, object], start_node: str | None, names: Collection[str] = ()
-    ) -> Plan | None:
-        """Build the plan for the pipeline file `text`, or return None if it cannot be built.
-
-        `names` lists further parameters that runs will receive, without values. The caller must check `lint_report`
-        for errors even if a plan is returned.
-        """
-        try:
-            # `may_be_foreign`: also read another CI tool's file, even if it uses YAML features that Pistage rejects.
-            # It has nothing to do with `foreign` parameters.
-            self.document = read_document(
-                text, self.lint_report, bytes_max=self._bytes_max, may_be_foreign=True, parse=self.library.parse
-            )
-            if self.document is None:
-                return None
-            report = self.lint_report.for_document()
-            # Tasks outside the key `tasks` are reported and moved there, so that the check can continue.
-            root = with_tasks_key(self.document.root, report, is_of_commit=self.library.commit is not None)
-            self._note_name(root)
-            self.library.root_text = text
-            of_other_tools = _of_other_tools((root, *self.document.others))
-            if of_other_tools:
-                self._list_changes(of_other_tools, report)
-                return None
-            check_texts(root, report)
-            self.dialect = dialect_of(root, report)
-            self._note_repository(root, report)
-            self._note_time(root)
-            self.afters = afters_field(report, root.get("after"), self.name)
-            # A file that is being stored or linted has no upstream run yet, so `.after` is unknown.
-            is_only_checked = self.renderer.keeps_parameters or not self.renderer.is_strict
-            if self.afters and is_only_checked:
-                self.renderer.upstream = upstream_parameter(None)
-            given = self._given(parameters, report)
-            known = (name for name, entry in given.entries.items() if not entry.is_unknown)
-            self._check_usage(root, report, [*known, *names])
-            parts = self._parts(root, report, given)
-            return None if parts is None else self._assembled(root, report, parts, start_node)
-        except StopError:
-            self.is_cut = self.lint_report.errors_count >= self.lint_report.findings_max
-            return None
-
-    def dated(self, plan: Plan) -> Plan:
-        """Return the plan with the date that the run is for, if the plan's templates or scripts read that date.
-
-        Otherwise the date is left out, which makes the plan valid for any time (see `Plan.for_time`). As an exception,
-        a manual run of a file that has a schedule always gets the date, since scripts inside container images may read
-        the date from environment variables.
-        """
-        is_dated = self.renderer.is_dated or names_schedule(plan)  # the latter finds PISTAGE_SCHEDULE_* in steps
-        is_manual_run_of_schedule = self.now_ms != _NO_TIME and bool(self.schedules)
-        return replace(plan, scheduled=self.renderer.time) if is_dated or is_manual_run_of_schedule else plan
-
-    def _list_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:
-        """Report all the changes needed to port pipelines written for other tools."""
-        from pistage.core.definition.other_tools.porting import ported_draft  # noqa: PLC0415 - rarely needed
-
-        # No run will be created, so check the drafts as lint does.
-        self.renderer.is_strict = False
-        self.library.is_strict = False
-        self.lint_report.findings_max = PORTING_FINDINGS_MAX
-        try:
-            for root, tool in documents.items():
-                draft = ported_draft(root, tool, report, self.check_import, default_name=self.name)
-                if not draft.entries:
-                    continue
-                if tool.is_of_repository or self.library.commit is not None or "on" in root.entries:
-                    self.library.is_of_repository = True
-                    self.renderer.git = git_parameter(None)
-                _plan_fields(draft.without("notify"), report, "pistages")  # other tools have a `notify` of their own
-                # The draft is planned only to report its problems.
-                parts = self._parts_of_pistages(draft, report, Scope())
-                check_legs(parts.tasks if parts else (), places={}, report=report, tries_values=False)
-        finally:
-            self.lint_report.sort()
-
-    def _note_name(self, root: MapNode) -> None:
-        """Record the pipeline's name, for the lint result and for detecting actions that call the pipeline back.
-
-        An invalid name is not reported here, because the file's parser reports it later.
-        """
-        self.name = name_field(LintReport().for_document(), root.get("name"), root)
-        if root.get("name") is None and self.library.commit is not None:
-            self.name = name_by_file(self.library.commit.git.file)
-        self.library.root_name = self.name or ""
-
-    def _note_repository(self, root: MapNode, report: DocumentReport) -> None:
-        """Determine whether the pipeline file belongs to a Git repository.
-
-        If so, provide `.git` to its templates, and reject what such files cannot use: `after` and pipeline JSON.
-        """
-        commit = self.library.commit
-        is_strict = self.renderer.is_strict
-        triggers = None
-        is_already_stored = report.forgives_slips  # such a file is not taken for a repository's because of its `on`
-        if self.dialect == "pistages" and not is_already_stored:
-            triggers, _failure_hooks = parts_of_on(root)
-        # Without a commit, only lint concludes from the triggers in `on` that the file belongs to a repository.
-        is_lint_with_triggers = not is_strict and triggers is not None
-        if commit is None and not is_lint_with_triggers:
-            return
-        self.library.is_of_repository = True
-        git = commit.git if commit is not None and is_strict else None  # in lint, `.git` stays unknown
-        self.renderer.git = git_parameter(git)
-        if root.get("after") is not None:
-            hint = "write both as tasks of one file, with 'needs'; or submit a file outside .pistage/ with pistage run"
-            report.error(root.keys["after"], "after-in-repository", "a repository's file cannot have 'after'", hint)
-        if self.dialect == "pipeline":
-            message = "a repository's file cannot be pipeline JSON"
-            report.error(root, "pipeline-in-repository", message, "write its tasks under 'tasks'")
-
-    def _note_time(self, root: MapNode) -> None:
-        """Set the value of `.schedule` from the current time, for a run that no schedule started.
-
-        `.schedule` gives templates the date and time that a run is for. In lint, the value stays unknown.
-        """
-        if self.renderer.is_strict and self.renderer.time is None:
-            # Only the time zone matters here. Errors are reported later, when the schedules are read in full.
-            discarded_report = LintReport().for_document()
-            found = schedules_field(discarded_report, root.get("schedule"), name="", has_group=False)
-            first_schedule = next(iter(found.values()), None)  # if there is one, it supplies the time zone
-            self.renderer.time = logical_time(first_schedule, self.now_ms)
-
-    def _given(self, parameters: Mapping[str, object], report: DocumentReport) -> Scope:
-        """Convert the run's parameters into a template scope. A parameter whose value is None counts as absent."""
-        entries = {}
-        for name, value in parameters.items():
-            if value is None:
-                continue
-            try:
-                entries[name] = self._given_parameter(name, value)
-            except TemplateError as error:
-                report.error(NOT_IN_THE_DOCUMENT, error.code, f"the parameter '{shortened(name)}' {error.message}")
-                entries[name] = ScopedParameter("", GIVEN_TO_RUN, is_unknown=True)
-        return Scope(entries, open_names=self.foreign)
-
-    def _given_parameter(self, name: str, value: object) -> ScopedParameter:
-        """Convert a parameter of the run, and record who supplied it for the check of script injection.
-
-        `STRANGER` stands for a webhook payload or a user with the runner role, and `STARTER` for an editor.
-        """
-        given = given_value(value)
-        if name in self.foreign:
-            # In a repository's file, also mark the value as free text, so that it cannot be used to select code.
-            input_text = "" if self.library.commit is None else name
-            parameter = ScopedParameter(given, GIVEN_TO_RUN, input_text=input_text)
-            return mark_tainted(name, parameter, ValueSupplier.STRANGER)
-        if self.names_secrets:
-            given = with_stored_secrets(given, is_exposed=True)  # see "exposed" in the module docstring
-        parameter = ScopedParameter(given, GIVEN_TO_RUN)
-        return parameter if self.library.is_of_repository else mark_tainted(name, parameter, ValueSupplier.STARTER)
-
-    def _check_usage(self, root: MapNode, report: DocumentReport, names: Collection[str]) -> None:
-        """Report the parameters that the run or a schedule supplies but that the pipeline file never uses.
-
-        A file that declares `inputs` is not checked here, because input validation already covers its parameters.
-        """
-        if self.dialect is None or root.get("inputs") is not None:
-            return
-        report_typo = report.warn if self._is_unattended else report.error
-        check_given(root, names, self.renderer, refuse=report_typo, warn=report.warn)
-        check_schedules(root, self.renderer, refuse=report.slip, warn=report.warn)
-
-    def _parts(self, root: MapNode, report: DocumentReport, given: Scope) -> PlanParts | None:
-        if self.dialect == "pipeline":
-            return plan_pipeline(root, report, given, self.renderer)
-        return self._parts_of_pistages(root, report, given) if self.dialect == "pistages" else None
-
-    def _parts_of_pistages(self, root: MapNode, report: DocumentReport, given: Scope) -> PlanParts | None:
-        """Plan the tasks of a file in the YAML dialect, and check its triggers. Return None if it cannot be parsed."""
-        commit = self.library.commit
-        name = self.name
-        if commit is None and self.library.is_of_repository:
-            name = name or NAMELESS  # a run will take its name from the file name
-        definition = parse_pistages(root, report, default_name=name, file="" if commit is None else commit.git.file)
-        if definition is None:
-            return None
-        parts = plan_groups(definition, given, self.library, self.renderer)
-        parts = self._skip_all_if_unchanged(parts, definition.events, commit)
-        self.images_missing = parts.images_missing
-        self.events = definition.events
-        self._warn_if_on_has_no_effect(root, report)
-        self._warn_if_never_started(root, report, commit)
-        check_scheduled(definition.inputs, root.get("schedule"), report, self.renderer)
-        concurrency = parts.concurrency
-        schedules = schedules_field(
-            report, root.get("schedule"), name=self.name or "", has_group=bool(concurrency), group=concurrency
-        )
-        return replace(parts, schedules=schedules)
-
-    def _skip_all_if_unchanged(self, parts: PlanParts, events: Events | None, commit: Commit | None) -> PlanParts:
-        """Skip every task of a remote run whose changed files do not match the file's `on.changed`."""
-        reason = events.reason_to_skip_tree(commit) if commit and events else None
-        if not reason:
-            return parts
-        self.renderer.skips_unchanged = True
-        skipped = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in parts.tasks)
-        return replace(parts, tasks=skipped)
-
-    def _warn_if_on_has_no_effect(self, root: MapNode, report: DocumentReport) -> None:
-        if self.events is not None and not self.library.is_of_repository and not self.lint_report.errors_count:
-            message = "this run has no Git context: 'on' triggers nothing, and tasks have no checkout"
-            report.warn(
-                root.keys["on"], "no-commit", message, f"put the file in {DIRECTORY}/, and see pistage repo add"
-            )
-
-    def _warn_if_never_started(self, root: MapNode, report: DocumentReport, commit: Commit | None) -> None:
-        is_lint = not self.renderer.is_strict
-        if commit is not None and is_lint and _has_no_start(root, commit):
-            message = "nothing on a server starts this file: it has 'inputs', but no 'on' or 'schedule'"
-            report.warn(root.keys["inputs"], "no-start", message, "to start it by hand, add on: {manual: true}")
-
-    def _assembled(
-        self, root: MapNode, report: DocumentReport, parts: PlanParts, start_node: str | None
-    ) -> Plan | None:
-        """Build the plan from its parts, and run the checks that need the whole plan."""
-        self._note_results(parts)
-        start, at = _start_of(parts, start_node)
-        dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"
-        fields = _plan_fields(root, report, dialect)
-        if len(parts.tasks) > limits.PLAN_TASKS_MAX:
-            report.error(root, "plan-too-large", f"the plan has more than {limits.PLAN_TASKS_MAX} tasks", "split it up")
-        # A task that needs a skipped task also waits for the dependencies of that task.
-        tasks = with_needs_past_skipped(self._skip_before_start(parts, start, at, report))
-        if self.lint_report.errors or self.dialect is None:
-            return None
-        gangs = colocation_groups(tasks)  # a "gang" is a group of tasks that must run on the same agent
-        check_agent_expressions(tasks, gangs, report, root)
-        # The labels of a skipped task must not restrict the choice of agent for the rest of its gang.
-        tasks = tuple(_without_labels_if_skipped(task) if task.name in gangs else task for task in tasks)
-        self._check_legs(tasks, root, report)
-        plan = Plan(
-            name=self.name or NAMELESS,
-            dialect=dialect,
-            tasks=tuple(replace(task, gang=gangs.get(task.name)) for task in tasks),
-            networks=parts.used_networks,
-            volumes=parts.used_volumes,
-            pins=tuple(pin for _, pin in sorted(self.library.pins.items())),
-            has_private_files=self.library.has_private_files,
-            start_node=start,
-            concurrency=parts.concurrency,
-            **fields,
-        )
-        plan = plan if self.library.commit is None else _of_commit(plan, self.library.commit)
-        self._check_whole_plan(plan, parts, root, report)
-        return plan
-
-    def _note_results(self, parts: PlanParts) -> None:
-        """Record the results that the caller reads from the planner rather than from the plan."""
-        self.schedules = parts.schedules
-        self.paths = parts.paths
-        self.caption = parts.caption
-        self.with_changed = parts.with_changed
-        self.parameters = parts.parameters
-        approvals = [task.approval for task in parts.tasks if task.approval]
-        self.approvers = tuple(dict.fromkeys(approver for approval in approvals for approver in approval.by))
-
-    def _check_whole_plan(self, plan: Plan, parts: PlanParts, root: MapNode, report: DocumentReport) -> None:
-        # Lint cannot tell which tasks are skipped if that may depend on parameters, on a commit or on the date.
-        has_unknowns = self.renderer.needed or self.library.commit or root.get("on") or parts.schedules
-        check_agent_labels(plan.tasks, report, root, is_certain=self.renderer.is_strict or not has_unknowns)
-        check_approvals(plan, report, root, are_known=self.knows_approvals)
-        check_deployments(plan, report, root)
-        self.renderer.scripts.refuse_chosen_images(plan)  # images whose publisher an untrusted parameter selects
-        if sparse_size(plan) > limits.PLAN_BYTES_MAX:
-            report.error(
-                root, "plan-too-large", f"the plan is larger than {limits.PLAN_BYTES_MAX} bytes", "split it up"
-            )
-
-    def _check_legs(self, tasks: Sequence[Task], root: MapNode, report: DocumentReport) -> None:
-        """Check the number of matrix jobs ("legs").
-
-        In lint, if all parameters are known, also render the templates with the values of each job.
-        """
-        tasks_node = root.get(tasks_key_of(root) or "uses")
-        task_positions = tasks_node.keys if isinstance(tasks_node, MapNode) else {}
-        tries_values = not self.renderer.is_strict and not self.renderer.needed
-        check_legs(tasks, task_positions, report, tries_values=tries_values)
-
-    def _skip_before_start(
-        self, parts: PlanParts, start: str | None, at: SourcePosition, report: DocumentReport
-    ) -> tuple[Task, ...]:
-        """Make a run start at the task `start`, by skipping every task that it depends on. Unrelated tasks still
-        run.
-        """
-        if start is None:
-            return parts.tasks
-        if start not in parts.needs:
-            names = ", ".join(shortened(name, 40) for name in list(parts.needs)[:20])
-            report.error(
-                at, "unknown-start", f"there is no task '{shortened(start)}' to start at", f"the tasks are {names}"
-            )
-            return parts.tasks
-        upstream = upstream_of(start, parts.needs)
-        # Starting at a task must not bypass an approval that comes before it, and `check_start` verifies that below.
-        # However, a task with a `todo` (a placeholder that fails the task) has lost its dependencies and its `approve`
-        # by now, so `check_start` could miss an approval. If any approval may come before the start, the tasks with a
-        # `todo` are therefore not skipped. They then fail.
-        possibly_earlier_approvals = parts.with_approve - {start} - set(dependents_of([start], parts.needs))
-        if possibly_earlier_approvals:
-            upstream -= {task.name for task in parts.tasks if task.has_todo}
-        # If `start` is a call, its own members must still run.
-        upstream -= tasks_within({start}, {task.name: task.called_by for task in parts.tasks})
-        check_start(parts.tasks, upstream, start, report, at)
-        reason = f"the run starts at '{start}', which comes after it"
-        return tuple(
-            replace(task, skip_reason=task.skip_reason or reason) if task.name in upstream else task
-            for task in parts.tasks
-        )
-
-
-def _of_other_tools(roots: Sequence[MapNode]) -> dict[MapNode, OtherTool]:
-    """Return the documents that were written for another CI tool, each with its tool."""
-    tools = ((root, tool_of(root)) for root in roots)
-    return {root: tool for root, tool in tools if tool is not None}
-
-
-def _without_labels_if_skipped(task: Task) -> Task:
-    return replace(task, constraints=()) if task.skip_reason else task
-
-
-def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
-    """Finish a plan: settle its optional secrets, restrict it if a parameter injects code, and add fingerprints.
-
-    Settling makes an optional secret required if the task may get it, and otherwise an empty variable.
-    The fingerprints are hashes with which path filters detect the tasks whose definition has changed.
-    """
-    plan = settle_optional_secrets(plan, actions, planner.lint_report.for_document())
-    plan = _restricted_if_injected(planner, plan, actions)
-    commit = planner.library.commit
-    if has_fingerprints and commit is not None and _has_path_filters(commit.git):
-        fingerprints = fingerprints_of(plan, planner.paths)
-        plan = replace(plan, fingerprints=with_changed_tasks(plan, fingerprints, planner.with_changed))
-    return plan
-
-
-def _restricted_if_injected(planner: _Planner, plan: Plan, actions: Actions) -> Plan:
+def _restricted_if_injected(planner: PlanningPass, plan: Plan, actions: Actions) -> Plan:
     """Take away the secrets that are restricted to an action if a parameter supplied to the run injects code.
 
     A parameter injects code if it becomes shell syntax or selects an image. Values from the `CALLER` do not count here,
@@ -756,6 +272,15 @@ def _restricted_if_injected(planner: _Planner, plan: Plan, actions: Actions) -> 
     return with_exposed_secrets(plan, why)
 
 
+def _with_fingerprints(planner: PlanningPass, plan: Plan) -> Plan:
+    """Add the hashes with which path filters detect the tasks whose definition has changed, if path filters apply."""
+    commit = planner.library.commit
+    if commit is None or not _has_path_filters(commit.git):
+        return plan
+    fingerprints = fingerprints_of(plan, planner.paths)
+    return replace(plan, fingerprints=with_changed_tasks(plan, fingerprints, planner.with_changed))
+
+
 def _has_path_filters(git: GitFacts) -> bool:
     """Return whether path filters apply to a run. They do not to a tag, or to a working tree that runs locally."""
     if git.event is GitEvent.LOCAL:
@@ -763,74 +288,14 @@ def _has_path_filters(git: GitFacts) -> bool:
     return not git.is_of_tag
 
 
-def _with_newer_fields(
-    planner: _Planner, plan: Plan, *, has_parameters: bool, has_caption: bool, marks_lists: bool
-) -> Plan:
-    """Give the plan only those optional fields that every master can read. See the module docstring."""
-    if has_parameters:
-        plan = replace(plan, parameters=planner.parameters)
-    if not marks_lists:
-        plan = without_computed_lists(plan)
-    if has_caption:
-        plan = replace(plan, caption=planner.caption)
-    return plan
-
-
-def _planned(planner: _Planner, plan: Plan, unsettled: Plan) -> PlanningResult:
-    """Build the result. `unsettled` is the plan before its optional secrets were settled."""
+def _result_of(planner: PlanningPass, plan: Plan, draft: Plan) -> PlanningResult:
+    """Build the result. `draft` is the plan before its optional secrets were settled."""
     return PlanningResult(
-        plan=planner.dated(plan),
+        plan=planner.with_date_if_used(plan),
         findings=planner.lint_report.warnings,
         secrets=planner.renderer.secrets.values,
         paths={task.name: planner.paths[task.name].patterns for task in plan.tasks if task.name in planner.paths},
         has_external_skips=planner.renderer.skips_by_git,
-        has_optional_secrets=has_optional_secrets(unsettled),
+        has_optional_secrets=has_optional_secrets(draft),
         has_unchanged_tasks=planner.renderer.skips_unchanged,
     )
-
-
-def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[str, Any]:
-    """Read the top-level keys of a pipeline file that map directly to fields of `Plan`.
-
-    Return their values by field name.
-    """
-    fields = {}
-    for key, value in read_keys(report, root, OF_PLAN[dialect]):
-        if key.sets:
-            _, field_name = key.sets
-            fields[field_name] = value
-    return fields
-
-
-def _of_commit(plan: Plan, commit: Commit) -> Plan:
-    """Return the plan adapted for a run of a repository's commit, with the Git context and the run's name.
-
-    The returned plan has no access to secrets that are restricted to a registered action. A file in a repository never
-    counts as that action, even if the two have identical text.
-    """
-    return replace(with_exposed_secrets(plan), name=run_name(commit.git, plan.name), git=commit.git)
-
-
-def _has_no_start(root: MapNode, commit: Commit) -> bool:
-    """Return whether a repository's pipeline file appears never to run: it declares inputs but has no trigger, and no
-    other file mentions it.
-    """
-    if root.get("inputs") is None:
-        return False
-    triggers, _failure_hooks = parts_of_on(root)
-    if triggers is not None or root.get("schedule") is not None:
-        return False
-    file = commit.git.file
-    if file not in commit.pipelines:
-        return False
-    name = file.rpartition("/")[2].encode()
-    return not any(name in text for path, text in commit.files.items() if path != file)
-
-
-def _start_of(parts: PlanParts, override: str | None) -> tuple[str | None, SourcePosition]:
-    """Return the task at which the run starts, or None to run all tasks, and the position for errors about it."""
-    if override is not None:
-        return with_plain_spaces(override), NOT_IN_THE_DOCUMENT
-    if parts.start_node is not None:
-        return parts.start_node.text, parts.start_node
-    return None, SourcePosition()

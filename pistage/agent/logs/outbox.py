@@ -6,7 +6,7 @@ itself blocks (backpressure).
 Data is dropped only if the master would not store it. Once a stream exceeds the master's size limit, only its last
 bytes (the tail) are buffered until the step finishes. The tails of all streams share a separate size limit.
 
-Small writes are coalesced into messages ("frames"), so a stream's next message may only become due a little later.
+Attempts write with `put`. The session with the master runs `pump`, which sends in the order that `SendSchedule` sets.
 "Kept" means stored by the master: `kept` waits for that, and `kept_of` tells how far it has got.
 
 A stream is the stdout or stderr of one step. It is identified by attempt, step and stream number. These attributes of
@@ -20,14 +20,12 @@ a stream matter here:
 from __future__ import annotations
 
 import asyncio
-import heapq
 import logging
-import math
 import time
-from collections import OrderedDict, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
-from itertools import count
 
+from pistage.agent.logs.send_schedule import SendSchedule
 from pistage.agent.logs.stream import OutputStream, StreamKey
 from pistage.background import wait_at_most
 from pistage.core import limits
@@ -46,11 +44,11 @@ class OutputRefusedError(Exception):
 
 
 class _WaitingPut(Mutable, kw_only=False, eq=False):
-    """A call of `Outbox.put` that is waiting for buffer space. `is_in` is set once the space has been reserved."""
+    """A call of `Outbox.put` that is waiting for buffer space."""
 
     key: StreamKey
     length: int
-    is_in: bool = False
+    has_reservation: bool = False
 
 
 class Outbox:
@@ -73,17 +71,11 @@ class Outbox:
         self._tails_bytes_max = tails_bytes_max
         self._held = 0  # the buffered bytes of all streams, plus the space reserved for waiting calls
         self._streams: dict[StreamKey, OutputStream] = {}
-        self._full: dict[StreamKey, OutputStream] = {}  # streams that have a tail
+        self._streams_with_tail: dict[StreamKey, OutputStream] = {}
         self._waiting_puts: deque[_WaitingPut] = deque()  # in order of arrival
         # The futures that `_wake` resolves. `put` waits on one for space, and `kept` for an acknowledgement.
         self._waiters: defaultdict[StreamKey, list[asyncio.Future[None]]] = defaultdict(list)
-        # Streams that are ready to send, served round-robin.
-        self._ready: OrderedDict[StreamKey, OutputStream] = OrderedDict()
-        # An alarm is the time at which a stream becomes ready. This heap holds (time, tie breaker, stream).
-        self._alarms: list[tuple[float, int, OutputStream]] = []
-        self._alarm_of: dict[StreamKey, float] = {}  # the time of each stream's earliest alarm
-        self._tie_breakers = count()  # orders alarms with equal times, since streams cannot be compared
-        self._has_work = asyncio.Event()  # wakes the pump
+        self._schedule = SendSchedule(self._streams)
 
     @property
     def held_bytes(self) -> int:
@@ -115,9 +107,8 @@ class Outbox:
         for key in keys:
             if stream := self._streams.pop(key, None):
                 self._held -= stream.held
-                self._full.pop(key, None)
-                self._ready.pop(key, None)
-                self._alarm_of.pop(key, None)
+                self._streams_with_tail.pop(key, None)
+                self._schedule.remove(key)
                 self._wake(key)
         self._admit_waiting()
 
@@ -127,34 +118,33 @@ class Outbox:
         `key` identifies the log stream, and `offset` is the position of `data` in that stream. `at` is its timestamp
         in Unix milliseconds, by default the current time.
         """
-        stream = self._checked(key)
-        reserved = 0
+        stream = self._require_stream(key)
+        reserved_bytes = 0
         must_queue = bool(self._waiting_puts) or not self._has_room(len(data))  # earlier calls go first
         if must_queue and not stream.takes_all:
-            reserved = await self._reserve(stream, len(data))
-        counted = stream.held + reserved  # what `_held` already includes for this stream
+            reserved_bytes = await self._reserve(stream, len(data))
+        counted_bytes = stream.held + reserved_bytes  # what `_held` already includes for this stream
         may_be_due_earlier = stream.add(offset, data, at=at or now_ms(), now=time.monotonic())
-        # `_changed` is needed to reschedule the stream, to trim its tail, or to release reserved space it did not use.
-        if may_be_due_earlier or stream.is_full or reserved:
-            self._changed(stream, counted)
-        else:  # the common case: data is added to a frame that is not due yet
-            self._held += stream.held - counted
+        if may_be_due_earlier or stream.is_full or reserved_bytes:
+            self._update_after_change(stream, counted_bytes)
+        else:  # a shortcut for the common case: nothing to reschedule, no tail to trim and no reservation to release
+            self._held += stream.held - counted_bytes
 
     def note_gap(self, key: StreamKey, offset: int, reason: GapReason) -> None:
         """Queue a marker that an unknown amount of output is missing from the log stream `key`.
 
         `offset` is the marker's position, which must be the current end of the stream.
         """
-        stream = self._checked(key)
+        stream = self._require_stream(key)
         stream.add_gap(offset, reason, at=now_ms())
-        self._changed(stream, stream.held)  # a marker takes no space, so `held` is unchanged
+        self._update_after_change(stream, stream.held)  # a marker takes no space, so `held` is unchanged
 
     def end(self, key: StreamKey) -> None:
         """Mark the stream as complete, so that its remaining data is sent immediately."""
         if stream := self._streams.get(key):
-            held = stream.held
+            held_before = stream.held
             stream.is_ended = True
-            self._changed(stream, held)
+            self._update_after_change(stream, held_before)
 
     async def kept(self, key: StreamKey) -> None:
         """End a log stream, and wait until the master has stored it durably, or as much of it as the master accepts.
@@ -162,7 +152,7 @@ class Outbox:
         Raises OutputRefusedError if the master rejects the stream.
         """
         self.end(key)
-        while not (stream := self._checked(key)).is_settled:
+        while not (stream := self._require_stream(key)).is_settled:
             await self._wait_for_change(stream)
 
     def kept_of(self, key: StreamKey) -> tuple[int, int]:
@@ -172,20 +162,71 @@ class Outbox:
         stream = self._streams.get(key)
         return (stream.acked, stream.missing) if stream else (0, 0)
 
-    def _checked(self, key: StreamKey) -> OutputStream:
-        """Return the stream. Raise OutputRefusedError if it was dropped, or rejected permanently or for too long."""
-        stream = self._streams.get(key)
-        if stream is None:
-            raise OutputRefusedError("the attempt was abandoned")
-        if stream.is_hopeless or (stream.refusal and self._refusal_wait_left_s(stream) <= 0):
-            raise OutputRefusedError(stream.refusal)
-        return stream
+    # --- called by the session ---------------------------------------------------------------------------------
 
-    def _refusal_wait_left_s(self, stream: OutputStream) -> float:
-        return stream.refused_since + self._wait_s - time.monotonic()
+    def begin_session(self) -> None:
+        """Prepare to resume sending logs after the agent has connected to a master.
+
+        Each log stream first asks how many of its bytes the master already has.
+        """
+        for stream in self._streams.values():
+            stream.begin_session()
+            self._schedule.update(stream, time.monotonic())
+
+    async def pump(self, send: Callable[[OutputFrame | OutputGap], Awaitable[None]]) -> None:
+        """Keep sending buffered step logs to the master as they become due, until cancelled.
+
+        The callback `send` transmits one message, and waits while the socket's buffer is full.
+        """
+        while True:
+            self._schedule.has_changed.clear()
+            if (message := self._next_message(time.monotonic())) is not None:
+                await send(message)
+                continue
+            alarm_at = self._schedule.next_alarm_at()
+            timeout_s = None if alarm_at is None else max(0.0, alarm_at - time.monotonic())
+            await wait_at_most(self._schedule.has_changed, timeout_s)
+
+    def on_ack(self, ack: OutputAck) -> None:
+        """Handle an acknowledgement, which states how much the master has stored and whether it accepts more."""
+        stream = self._streams.get(StreamKey(ack.attempt_id, ack.step, ack.stream))
+        if stream is None:
+            return
+        held_before = stream.held
+        acked_before = stream.acked
+        took_all_before = stream.takes_all
+        stream.on_ack(ack, at=now_ms())
+        if stream.acked < acked_before:
+            lost_bytes = acked_before - stream.acked
+            log.warning("attempt=%s step=%s the masters lost %d bytes of the log", ack.attempt_id, ack.step, lost_bytes)
+        if stream.takes_all and not took_all_before:
+            log.info(
+                "attempt=%s step=%s the log exceeds its limit: of the rest, only the end is stored",
+                ack.attempt_id,
+                ack.step,
+            )
+        self._update_after_change(stream, held_before)
+        self._wake(stream.key)
+
+    def on_refused(self, refused: OutputRefused) -> None:
+        """Handle the master's refusal to store a step's log.
+
+        Unless the refusal is permanent, sending is retried for as long as the outbox's timeout (`wait_s`) allows.
+        """
+        stream = self._streams.get(StreamKey(refused.attempt_id, refused.step, refused.stream))
+        if stream is None:
+            return
+        stream.on_refused(refused.reason, is_final=refused.is_final, now=time.monotonic(), retry_s=_RETRY_REFUSED_S)
+        self._update_after_change(stream, stream.held)
+        self._wake(stream.key)
+
+    def _next_message(self, now: float) -> OutputFrame | OutputGap | None:
+        return self._schedule.take_message(now)
+
+    # --- buffer space --------------------------------------------------------------------------------------------
 
     async def _reserve(self, stream: OutputStream, length: int) -> int:
-        """Wait until the log send buffer has space for `length` bytes, and reserve it.
+        """Wait until the outbox has space for `length` bytes, and reserve it.
 
         Waiting writers are served in order of arrival.
 
@@ -194,22 +235,62 @@ class Outbox:
         waiting = _WaitingPut(stream.key, length)
         self._waiting_puts.append(waiting)
         try:
-            while not waiting.is_in and not stream.takes_all:
+            while not waiting.has_reservation and not stream.takes_all:
                 await self._wait_for_change(stream)
-            self._checked(stream.key)
+            self._require_stream(stream.key)
         except BaseException:
-            if waiting.is_in:  # give back the reserved space
+            if waiting.has_reservation:  # give back the reserved space
                 self._held -= length
             raise
         finally:
-            if not waiting.is_in:
+            if not waiting.has_reservation:
                 self._waiting_puts.remove(waiting)
             self._admit_waiting()
-        return length if waiting.is_in else 0
+        return length if waiting.has_reservation else 0
+
+    def _has_room(self, length: int) -> bool:
+        # An empty outbox accepts any length. Otherwise data that exceeds the limit would wait forever.
+        return not self._held or self._held + length <= self._bytes_max
+
+    def _admit_waiting(self) -> None:
+        """Reserve space for the waiting calls of `put` that now fit, in order of arrival, and wake them."""
+        while self._waiting_puts and self._has_room(self._waiting_puts[0].length):
+            waiting = self._waiting_puts.popleft()
+            waiting.has_reservation = True
+            self._held += waiting.length
+            self._wake(waiting.key)
+
+    def _update_after_change(self, stream: OutputStream, counted_bytes: int) -> None:
+        """Update the outbox's total size and the schedule after `stream` has changed, and admit waiting writers.
+
+        `counted_bytes` is what the total included for this stream before the change.
+        """
+        if stream.is_full:
+            self._trim_tails(stream)
+        else:
+            self._streams_with_tail.pop(stream.key, None)
+        self._held += stream.held - counted_bytes
+        self._schedule.update(stream, time.monotonic())
+        if self._waiting_puts:
+            self._admit_waiting()
+
+    def _trim_tails(self, stream: OutputStream) -> None:
+        """Trim the stream's tail to an equal share of the tails' budget. A new tail shrinks the share of all others."""
+        is_new = stream.key not in self._streams_with_tail
+        self._streams_with_tail[stream.key] = stream
+        bytes_max = min(limits.LOG_TAIL_BYTES_MAX, self._tails_bytes_max // len(self._streams_with_tail))
+        streams_to_trim = list(self._streams_with_tail.values()) if is_new else [stream]
+        for stream_to_trim in streams_to_trim:
+            stream_to_trim.trim_tail(bytes_max)
+        if stream.is_ended:
+            stream.end_tail(now_ms())
+            del self._streams_with_tail[stream.key]
+
+    # --- waiting for a stream ------------------------------------------------------------------------------------
 
     async def _wait_for_change(self, stream: OutputStream) -> None:
         """Wait until `_wake` is called for the stream. Raise OutputRefusedError if a refusal lasts too long."""
-        self._checked(stream.key)
+        self._require_stream(stream.key)
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiters = self._waiters[stream.key]
         waiters.append(waiter)
@@ -231,139 +312,14 @@ class Outbox:
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _has_room(self, length: int) -> bool:
-        # An empty outbox accepts any length. Otherwise data that exceeds the limit would wait forever.
-        return not self._held or self._held + length <= self._bytes_max
-
-    def _admit_waiting(self) -> None:
-        """Reserve space for the waiting calls of `put` that now fit, in order of arrival, and wake them."""
-        while self._waiting_puts and self._has_room(self._waiting_puts[0].length):
-            waiting = self._waiting_puts.popleft()
-            waiting.is_in = True
-            self._held += waiting.length
-            self._wake(waiting.key)
-
-    def _changed(self, stream: OutputStream, held: int) -> None:
-        """Update the state of the log send buffer after data was added to or removed from `stream`.
-
-        This adjusts the buffer's total size, schedules the stream's next message, and wakes writers that were waiting
-        for space. `held` is the number of bytes that the total included for this stream before the change.
-        """
-        if stream.is_full:
-            self._bound_tail(stream)
-        else:
-            self._full.pop(stream.key, None)
-        self._held += stream.held - held
-        self._schedule(stream, time.monotonic())
-        if self._waiting_puts:
-            self._admit_waiting()
-
-    def _bound_tail(self, stream: OutputStream) -> None:
-        """Trim the stream's tail to an equal share of the tails' budget. A new tail shrinks the share of all others."""
-        is_new = stream.key not in self._full
-        self._full[stream.key] = stream
-        bytes_max = min(limits.LOG_TAIL_BYTES_MAX, self._tails_bytes_max // len(self._full))
-        to_trim = list(self._full.values()) if is_new else [stream]
-        for one in to_trim:
-            one.trim_tail(bytes_max)
-        if stream.is_ended:
-            stream.end_tail(now_ms())
-            del self._full[stream.key]
-
-    # --- called by the session ---------------------------------------------------------------------------------
-
-    def begin_session(self) -> None:
-        """Prepare to resume sending logs after the agent has connected to a master.
-
-        Each log stream first asks how many of its bytes the master already has.
-        """
-        for stream in self._streams.values():
-            stream.begin_session()
-            self._schedule(stream, time.monotonic())
-
-    async def pump(self, send: Callable[[OutputFrame | OutputGap], Awaitable[None]]) -> None:
-        """Keep sending buffered step logs to the master as they become due, until cancelled.
-
-        The callback `send` transmits one message, and waits while the socket's buffer is full.
-        """
-        while True:
-            self._has_work.clear()
-            if (message := self._next_message(time.monotonic())) is not None:
-                await send(message)
-                continue
-            alarm_at = self._next_alarm_at()
-            timeout_s = None if alarm_at is None else max(0.0, alarm_at - time.monotonic())
-            await wait_at_most(self._has_work, timeout_s)
-
-    def _next_alarm_at(self) -> float | None:
-        if not self._alarms:
-            return None
-        at, _, _ = self._alarms[0]
-        return at
-
-    def _next_message(self, now: float) -> OutputFrame | OutputGap | None:
-        """Queue the streams whose alarm has come, and take a message from the first ready stream that has one."""
-        while (alarm_at := self._next_alarm_at()) is not None and alarm_at <= now:
-            _, _, stream = heapq.heappop(self._alarms)
-            if self._streams.get(stream.key) is stream:  # otherwise it was dropped or replaced since
-                self._alarm_of.pop(stream.key, None)
-                self._schedule(stream, now)
-        while self._ready:
-            _, stream = self._ready.popitem(last=False)
-            due = stream.due()
-            message = stream.take(at=now_ms(), now=now) if due is not None and due <= now else None
-            self._schedule(stream, now)
-            if message is not None:
-                return message
-        return None
-
-    def _schedule(self, stream: OutputStream, now: float) -> None:
-        """Schedule a log stream's next message to the master: queue it if it is due, or set a timer for when it will
-        be.
-        """
-        if stream.key in self._ready:
-            return
-        due = stream.due()
-        if due is None:
-            return
-        if due <= now:
-            self._ready[stream.key] = stream
-        elif due < self._alarm_of.get(stream.key, math.inf):  # the stream has no alarm, or only a later alarm
-            self._alarm_of[stream.key] = due
-            heapq.heappush(self._alarms, (due, next(self._tie_breakers), stream))
-        else:  # an alarm is already set that is early enough
-            return
-        self._has_work.set()
-
-    def on_ack(self, ack: OutputAck) -> None:
-        """Handle an acknowledgement, which states how much the master has stored and whether it accepts more."""
-        stream = self._streams.get(StreamKey(ack.attempt_id, ack.step, ack.stream))
+    def _require_stream(self, key: StreamKey) -> OutputStream:
+        """Return the stream. Raise OutputRefusedError if it was dropped, or rejected permanently or for too long."""
+        stream = self._streams.get(key)
         if stream is None:
-            return
-        held_before = stream.held
-        acked_before = stream.acked
-        took_all = stream.takes_all
-        stream.on_ack(ack, at=now_ms())
-        if stream.acked < acked_before:
-            lost_bytes = acked_before - stream.acked
-            log.warning("attempt=%s step=%s the masters lost %d bytes of the log", ack.attempt_id, ack.step, lost_bytes)
-        if stream.takes_all and not took_all:
-            log.info(
-                "attempt=%s step=%s the log exceeds its limit: of the rest, only the end is stored",
-                ack.attempt_id,
-                ack.step,
-            )
-        self._changed(stream, held_before)
-        self._wake(stream.key)
+            raise OutputRefusedError("the attempt was abandoned")
+        if stream.is_hopeless or (stream.refusal and self._refusal_wait_left_s(stream) <= 0):
+            raise OutputRefusedError(stream.refusal)
+        return stream
 
-    def on_refused(self, refused: OutputRefused) -> None:
-        """Handle the master's refusal to store a step's log.
-
-        Unless the refusal is permanent, sending is retried for as long as the outbox's timeout (`wait_s`) allows.
-        """
-        stream = self._streams.get(StreamKey(refused.attempt_id, refused.step, refused.stream))
-        if stream is None:
-            return
-        stream.on_refused(refused.reason, is_final=refused.is_final, now=time.monotonic(), retry_s=_RETRY_REFUSED_S)
-        self._changed(stream, stream.held)
-        self._wake(stream.key)
+    def _refusal_wait_left_s(self, stream: OutputStream) -> float:
+        return stream.refused_since + self._wait_s - time.monotonic()

@@ -1,15 +1,18 @@
-"""Detects disk corruption in a SQLite database at the next start, using page checksums that are stored in a separate
-file.
+"""Detects disk corruption in a SQLite database at the next start, with page checksums in a separate file.
 
 SQLite verifies its write-ahead log (WAL), but not the database file. That file changes only during a checkpoint, so all
-checkpoints run through `PageChecksums.checkpoint`, which updates the checksums.
+checkpoints run through `PageChecksums.checkpoint`, which does three things in this order:
 
-The checksums are written before the WAL is truncated. At any moment, each page therefore either has a valid checksum or
-will be read from the WAL. SQLite reads a page from the WAL only if its transaction was committed before the WAL's first
-corrupt frame.
+1. It copies the pages in the WAL into the database file.
+2. It writes their new checksums to `NAME-sums`.
+3. It empties the WAL.
 
-Pages are numbered from 1. A vacuum can shrink the database. `min_pages` is the smallest number of pages that it had
-after any transaction in the WAL, or `sys.maxsize` if the WAL has none. Pages beyond that may have been cut off.
+At any moment, each page therefore either has a valid checksum or is still in the WAL. Pages are numbered from 1.
+
+The checksum file also holds a "mark": a number that records the database's progress, such as a Raft log index. A
+database that is behind its mark at the next start has lost data.
+
+The functions at the end of the module tell corruption from other storage errors, such as a full disk.
 """
 
 from __future__ import annotations
@@ -18,7 +21,6 @@ import errno
 import os
 import sqlite3
 import struct
-import sys
 import zlib
 from array import array
 from collections.abc import Callable, Iterator, Sequence
@@ -29,29 +31,16 @@ from pistage import platforms
 from pistage.errors import Code, PistageError
 from pistage.master.state.directories import sync_directory
 from pistage.master.state.progress import ProgressLog
+from pistage.master.state.wal_pages import WalPages, scan_committed_frames, scan_frame_headers
 
-# The header of the checksum file: magic bytes, page size, progress marker (see `checkpoint`) and page count. It is
+# The header of the checksum file: magic bytes, page size, mark and page count. It is
 # followed by one checksum per page and a checksum of the whole file.
 _HEAD = struct.Struct("<8sIQI")
 _MAGIC = b"pistage1"
 _CRC_BYTES = 4
-# The WAL is a header followed by frames: https://www.sqlite.org/fileformat2.html#walformat
-_WAL_MAGIC = 0x377F0682  # with the lowest bit set, the checksums read big-endian words
-# The size and the fields of the WAL's header.
-_WAL_HEAD = 32
-_WAL_MAGIC_FIELD = slice(0, 4)
-_WAL_PAGE_SIZE = slice(8, 12)
-_WAL_SALT = slice(16, 24)
-_WAL_CHECKSUM = slice(24, 32)  # of all the bytes before it
-# A frame is a header and one page. The header starts with two numbers. The first is the page's number. The second is
-# the database's size in pages if this is the last frame of a transaction, and otherwise 0.
-_FRAME_HEAD = 24
-_FRAME_NUMBERS = slice(0, 8)
-_FRAME_SALT = slice(8, 16)  # equals the WAL's salt, unless the frame is left over from earlier
-_FRAME_CHECKSUM = slice(16, 24)  # continues the previous checksum over the frame's two numbers and its page
 _NO_FILE = -1  # not a file descriptor
 _PAGES_PER_READ = 256
-_NOT_DAMAGE = {
+_ERRORS_WITHOUT_DAMAGE = {
     sqlite3.SQLITE_CANTOPEN,
     sqlite3.SQLITE_READONLY,
     sqlite3.SQLITE_PERM,
@@ -125,29 +114,24 @@ class PageChecksums:
         self._page_size = 0
 
     def verify(self) -> int:
-        """Check the database file for corruption by verifying the checksum of every page.
+        """Verify every page, and return the stored mark, or 0 if there are no checksums yet.
 
-        Call this before the database is opened. Raise DamagedError, with the file name and a remedy, if a page is
-        corrupt.
-
-        Return the number that the latest `checkpoint` call stored to record the database's progress, such as a Raft log
-        index, or 0 if none is stored.
+        Call this before the database is opened. Raise DamagedError if a page is corrupt.
         """
         if not self._sums_path.exists():
             return 0
         mark = self._read()
-        in_log, min_pages = _pages_sqlite_reads(self._wal_path)
-        pages = len(self._sums)
+        wal = scan_committed_frames(self._wal_path)
+        sum_count = len(self._sums)
         progress = ProgressLog(f"verifying {self.path}")
         with self.path.open("rb", buffering=0) as file:
             file_bytes = os.fstat(file.fileno()).st_size
             file_pages = (file_bytes + self._page_size - 1) // self._page_size  # rounded up
-            last = max(pages, file_pages)
-            # Pages beyond `min_pages` are skipped. A vacuum has freed them, so a checkpoint may already have cut them
-            # off the file. If such a page is in use again, its current content is in the WAL.
-            for number, found in self._computed(file.fileno(), 1, min(last, min_pages), progress):
-                is_mismatch = number > pages or found != self._sums[number - 1]
-                if is_mismatch and number not in in_log:
+            # Skip the pages that a vacuum has freed. If one is in use again, its current content is in the WAL.
+            last_page = min(max(sum_count, file_pages), wal.min_page_count)
+            for number, actual in self._compute_sums(file.fileno(), 1, last_page, progress):
+                is_mismatch = number > sum_count or actual != self._sums[number - 1]
+                if is_mismatch and number not in wal.numbers:
                     raise damaged(self.path, f"page {number} does not match its checksum")
         return mark
 
@@ -160,20 +144,21 @@ class PageChecksums:
         than that transaction. The checkpoint writes the checksums, and then empties the WAL. This method reads the two
         in the opposite order. So a copied page is either still found in the WAL, or already has its new checksum.
         """
-        in_log, _ = self._pages_in_log()
+        wal = scan_frame_headers(self._wal_path, self._page_size)
         try:
             self._read()
         except FileNotFoundError:
             return None
-        return self._sums, in_log
+        return self._sums, wal.numbers
 
     def verify_in_read(self, fd: int, pages: int, is_cancelled: Callable[[], bool]) -> None:
         """Verify the first `pages` of the open database file `fd` like `verify`, during a read transaction."""
-        sums, in_log = self.of_open_read() or ((), set())
-        for number, found in self._computed(fd, 1, min(pages, len(sums)), ProgressLog(f"verifying {self.path}")):
+        sums, in_wal = self.of_open_read() or ((), set())
+        progress = ProgressLog(f"verifying {self.path}")
+        for number, actual in self._compute_sums(fd, 1, min(pages, len(sums)), progress):
             if is_cancelled():
                 raise InterruptedError
-            if found != sums[number - 1] and number not in in_log:
+            if actual != sums[number - 1] and number not in in_wal:
                 raise damaged(self.path, f"page {number} does not match its checksum")
 
     def opened(self, *, timeout_s: float = 5.0, cached_statements: int = 128) -> ChecksummedConnection:
@@ -204,31 +189,19 @@ class PageChecksums:
     def checkpoint(self, db: ChecksummedConnection, mark: int) -> bool:
         """Copy SQLite's write-ahead log into the database file, and update the checksums of the changed pages.
 
-        Return False if an open read transaction prevents the copy.
-
-        `mark` is a number that records the database's progress, such as a Raft log index. The number is stored with the
-        checksums, and `verify` returns it at the next start. A database that is then behind that number has lost data.
+        `mark` is stored with the checksums. Return False if an open read transaction prevents the copy.
         """
         self._page_size = self._page_size or int(db.execute("PRAGMA page_size").fetchone()[0])
-        changed, min_pages = self._pages_in_log()
+        wal = scan_frame_headers(self._wal_path, self._page_size)
         if self._sums:  # there are no checksums before the first checkpoint
             # Store the new mark with the old checksums now, so that it is recorded even if the copy is prevented. The
             # mark must not become durable before the data that it covers, and SQLite syncs the WAL only later.
-            self._sync_log()
+            self._sync_wal()
             self._write(mark)
         is_busy, wal_frames, copied_frames = db.execute("PRAGMA wal_checkpoint(FULL)").fetchone()
         if is_busy or wal_frames != copied_frames:
             return False
-        pages = os.fstat(db.file).st_size // self._page_size
-        # Keep the checksums of the pages that existed throughout, and update those that changed. All later pages are
-        # new or were cut off at some point, so their checksums are computed from scratch.
-        kept_pages = min(len(self._sums), pages, min_pages)
-        del self._sums[kept_pages:]
-        # A frame that SQLite discarded after a power loss may refer to a page that never reached the file.
-        for number in (number for number in changed if 0 < number <= kept_pages):
-            self._sums[number - 1] = zlib.crc32(os.pread(db.file, self._page_size, (number - 1) * self._page_size))
-        progress = ProgressLog(f"computing the checksums of {self.path}")
-        self._sums.extend(found for _, found in self._computed(db.file, kept_pages + 1, pages, progress))
+        self._update_sums(db.file, wal)
         try:
             self._write(mark)
             sync_directory(self.path.parent)  # some file systems make later writes durable before an earlier rename
@@ -262,7 +235,22 @@ class PageChecksums:
             db.sums_path = None
         db.close()
 
-    def _computed(self, fd: int, first: int, last: int, progress: ProgressLog) -> Iterator[tuple[int, int]]:
+    def _update_sums(self, fd: int, wal: WalPages) -> None:
+        """Update the checksums in memory, after a checkpoint has copied the pages in `wal` into the file `fd`."""
+        size = self._page_size
+        page_count = os.fstat(fd).st_size // size
+        # The pages up to `last_old_page` existed throughout, so only those in the WAL have changed. The WAL may also
+        # name a page that never reached the file, in a frame that SQLite discarded after a power loss.
+        last_old_page = min(len(self._sums), page_count, wal.min_page_count)
+        del self._sums[last_old_page:]
+        for number in wal.numbers:
+            if 0 < number <= last_old_page:
+                self._sums[number - 1] = zlib.crc32(os.pread(fd, size, (number - 1) * size))
+        # All later pages are new, or were cut off at some point.
+        progress = ProgressLog(f"computing the checksums of {self.path}")
+        self._sums.extend(checksum for _, checksum in self._compute_sums(fd, last_old_page + 1, page_count, progress))
+
+    def _compute_sums(self, fd: int, first: int, last: int, progress: ProgressLog) -> Iterator[tuple[int, int]]:
         """Yield the number and the actual checksum of each page from `first` to `last`."""
         size = self._page_size
         for start in range(first, last + 1, _PAGES_PER_READ):
@@ -272,41 +260,15 @@ class PageChecksums:
             yield from enumerate(sums, start)
             progress.report(start * size, last * size)
 
-    def _sync_log(self) -> None:
+    def _sync_wal(self) -> None:
         try:
             with self._wal_path.open("rb", buffering=0) as file:
                 platforms.sync_file(file.fileno())
         except FileNotFoundError:
             pass
 
-    def _pages_in_log(self) -> tuple[set[int], int]:
-        """Return the numbers of all database pages that appear in SQLite's write-ahead log (WAL), and the smallest
-        number of pages that the database had after any of its transactions.
-
-        This reads only the frames' headers, so it is cheap, but includes leftover frames that SQLite itself ignores.
-        After a crash, `verify` needs the exact set, and uses `_pages_sqlite_reads`, which verifies every frame.
-        """
-        pages: set[int] = set()
-        min_pages = sys.maxsize
-        try:
-            with self._wal_path.open("rb", buffering=0) as file:
-                at = _WAL_HEAD
-                end = os.fstat(file.fileno()).st_size
-                # If the page size is not known yet, read its 4 bytes at offset 8 of the WAL's header.
-                page_size = self._page_size or int.from_bytes(os.pread(file.fileno(), 4, 8), "big")
-                while at + _FRAME_HEAD <= end:
-                    head = os.pread(file.fileno(), 8, at)  # `_FRAME_NUMBERS`: two numbers of 4 bytes each
-                    pages.add(int.from_bytes(head[:4], "big"))
-                    pages_after_commit = int.from_bytes(head[4:], "big")
-                    if pages_after_commit:
-                        min_pages = min(min_pages, pages_after_commit)
-                    at += _FRAME_HEAD + page_size
-        except FileNotFoundError:
-            pass
-        return pages, min_pages
-
     def _read(self) -> int:
-        """Load the checksum file, and return its progress marker."""
+        """Load the checksum file, and return its mark."""
         raw = self._sums_path.read_bytes()
         body = raw[:-_CRC_BYTES]
         check = raw[-_CRC_BYTES:]
@@ -333,58 +295,6 @@ def _crc_of(body: bytes) -> bytes:
     return zlib.crc32(body).to_bytes(_CRC_BYTES, "little")
 
 
-def _pages_sqlite_reads(wal_path: Path) -> tuple[set[int], int]:
-    """Return the numbers of the database pages that SQLite will read from the write-ahead log (WAL) instead of the main
-    file, and the smallest number of pages that the database had after any transaction in the WAL.
-
-    Only complete transactions before the first corrupt WAL frame count.
-    """
-    try:
-        raw = wal_path.read_bytes()
-    except FileNotFoundError:
-        return set(), sys.maxsize
-    magic = int.from_bytes(raw[_WAL_MAGIC_FIELD], "big")
-    page_size = int.from_bytes(raw[_WAL_PAGE_SIZE], "big")
-    if magic not in {_WAL_MAGIC, _WAL_MAGIC | 1} or len(raw) < _WAL_HEAD:
-        return set(), sys.maxsize
-    is_big_endian = bool(magic & 1)
-    running = _wal_checksum((0, 0), raw[: _WAL_CHECKSUM.start], is_big_endian)
-    pages: set[int] = set()
-    pending: set[int] = set()  # the pages of a transaction whose last frame has not been seen yet
-    min_pages = sys.maxsize
-    if raw[_WAL_CHECKSUM] != struct.pack(">II", *running):  # the header is corrupt, so SQLite ignores the whole WAL
-        return pages, min_pages
-    frame_size = _FRAME_HEAD + page_size
-    for at in range(_WAL_HEAD, len(raw) - frame_size + 1, frame_size):  # the offset of each complete frame
-        head = raw[at : at + _FRAME_HEAD]
-        page = raw[at + _FRAME_HEAD : at + frame_size]
-        number, pages_after_commit = struct.unpack(">II", head[_FRAME_NUMBERS])
-        running = _wal_checksum(running, head[_FRAME_NUMBERS] + page, is_big_endian)
-        has_same_salt = head[_FRAME_SALT] == raw[_WAL_SALT]
-        has_valid_checksum = head[_FRAME_CHECKSUM] == struct.pack(">II", *running)
-        if not has_same_salt or not has_valid_checksum:
-            break
-        pending.add(number)
-        if pages_after_commit:
-            pages |= pending
-            pending.clear()
-            min_pages = min(min_pages, pages_after_commit)
-    return pages, min_pages
-
-
-def _wal_checksum(before: tuple[int, int], data: bytes, is_big: bool) -> tuple[int, int]:
-    """Continue SQLite's running WAL checksum over `data`, read as pairs of 32-bit words, big-endian if `is_big`."""
-    words = array("I", data)
-    if is_big is not (sys.byteorder == "big"):
-        words.byteswap()
-    first, second = before
-    pairs = iter(words)
-    for even, odd in zip(pairs, pairs, strict=True):
-        first = (first + even + second) & 0xFFFFFFFF
-        second = (second + odd + first) & 0xFFFFFFFF
-    return first, second
-
-
 class DamagedError(PistageError):
     """A master's data files are corrupt. The master must not start or continue with any of them."""
 
@@ -403,7 +313,7 @@ def open_error(path: Path, error: sqlite3.DatabaseError) -> PistageError:
         return PistageError(Code.STORAGE, f"{path} cannot be opened: its disk is full", hint="free some space on it")
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
     primary_code = code & 0xFF  # the low byte of an extended result code
-    if primary_code in _NOT_DAMAGE or code in _NO_SHARED_MEMORY:
+    if primary_code in _ERRORS_WITHOUT_DAMAGE or code in _NO_SHARED_MEMORY:
         hint = "check the owner and permissions of the data directory, and whether another process has the file open"
         return PistageError(Code.STORAGE, f"{path} cannot be opened: {error}", hint=hint)
     return damaged(path, str(error))

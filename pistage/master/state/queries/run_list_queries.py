@@ -48,6 +48,21 @@ _IS_OF_ACTOR: Final = f"(+{_ACTOR} = ? OR (+repository, +{_ACTOR}) IN (SELECT ke
 _IS_WAITING: Final = """id IN (
   SELECT run_id FROM approval WHERE approval.state = 'waiting' AND approval.project = ?
   UNION ALL SELECT run_id FROM hold WHERE outcome IS NULL)"""
+# True if a pipeline's name contains the parameter, ignoring case.
+_HAS_PART: Final = "instr(lower(name), lower(?)) > 0"
+# The first parameter is the `?` in `_HAS_PART`. ?2 is the project, ?3 an exact name or NULL for any, and ?4 the limit.
+_NAMES: Final = f"SELECT name FROM pipeline WHERE {_HAS_PART} AND project = ?2 AND name = COALESCE(?3, name) LIMIT ?4"
+# One row for each pipeline, with its latest runs as JSON. ?1 is the project, ?2 the number of runs per pipeline, ?3 a
+# JSON list of pipeline names, and ?4 whether to skip remote runs. `asked.key` is a name's position in that list.
+_LAST_RUNS: Final = f"""
+SELECT asked.value AS name, (
+  SELECT json_group_array(json_array(
+    id, number, state, created_at, started_at, finished_at, idle_ms, awaits_person, is_undeployed))
+  FROM (
+    SELECT {TIMED_COLUMNS}
+    FROM run WHERE project = ?1 AND name = asked.value AND NOT (?4 AND {IS_REMOTE}) ORDER BY id DESC LIMIT ?2)) AS runs
+FROM json_each(?3) AS asked ORDER BY asked.key
+"""
 
 
 class GitFilter(Frozen):
@@ -88,9 +103,6 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     """Return up to `count` runs that match the filter `wanted`, newest first.
 
     `cursor` is a run id for pagination: if given, only runs with a lower id are returned.
-
-    The query uses the SQL index on pipeline name or on run state if either narrows the search enough. Otherwise it
-    uses the index on actor, owner, queue or trigger, or else that on project.
     """
     conditions = _conditions_of(wanted, cursor)
     actors = []  # the values of `_ACTOR` that can stand for the wanted user
@@ -99,61 +111,152 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
         actor_by_repository = {repository: f"@{login.lower()}" for repository, login in logins.items()}
         conditions.add(_IS_OF_ACTOR, wanted.actor, json.dumps(actor_by_repository))
         actors = [wanted.actor, *set(actor_by_repository.values())]
-    if wanted.git is not None:
-        return await _newest_of_commits(snapshot, wanted, wanted.git, conditions, count)
+    if wanted.git is None:
+        scan = await _choose_scan(snapshot, wanted, actors, conditions)
+    else:
+        scan = await _choose_git_scan(snapshot, wanted, wanted.git, conditions)
+    return await _newest_of(snapshot, scan, conditions, count)
 
+
+async def newest_id(snapshot: Snapshot, now: int) -> str:
+    """Return the greatest run id, ignoring ids that a wrong clock put far in the future. Return "" if there is none."""
+    sql = "SELECT MAX(id) FROM run WHERE id < ?"
+    return str(await snapshot.value(sql, (_id_at(now + limits.ID_AHEAD_MAX_MS),)) or "")
+
+
+async def waiting_by_pipeline(snapshot: Snapshot, project: str) -> dict[str, int]:
+    """Count the runs that are waiting for an approval or are paused for debugging, for each pipeline that has any."""
+    sql = f"SELECT name, COUNT(*) AS runs FROM run WHERE {_IS_WAITING} AND +project = ? GROUP BY +name"
+    return {row["name"]: row["runs"] for row in await snapshot.rows(sql, (project, project))}
+
+
+async def last_runs(
+    snapshot: Snapshot, project: str, names: Sequence[str], count: int, *, hides_remote: bool = False
+) -> dict[str, list[Any]]:
+    """Map each pipeline in `names` to its latest `count` runs, newest first.
+
+    Each run is a plain list: [id, number, state, created_at, started_at, finished_at, idle_ms, awaits_person,
+    is_undeployed].
+    """
+    rows = await snapshot.rows(_LAST_RUNS, (project, count, json.dumps(names), hides_remote))
+    return {name: json.loads(runs) for name, runs in rows}
+
+
+# --- conditions, which are tested row by row ---------------------------------------------------------------------
+
+
+class _Conditions:
+    """Collects SQL conditions and their parameters."""
+
+    def __init__(self) -> None:
+        self.sql: list[str] = []
+        self.values: list[object] = []
+
+    def add(self, sql: str, *values: object) -> None:
+        self.sql.append(sql)
+        self.values += values
+
+    def add_one_of(self, column: str, values: Sequence[str]) -> None:
+        """Add the SQL condition that `column` has one of `values`.
+
+        The SQL is `+column IN (...)`. The unary plus stops SQLite from using an index for this condition.
+        """
+        self.add(f"+{column} IN ({', '.join('?' * len(values))})", *values)
+
+
+def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
+    """Translate a filter for the run list into SQL conditions, such as those on project, owner and time.
+
+    Conditions on pipeline names, run states and Git context are not included.
+    """
+    conditions = _Conditions()
+    conditions.add("project = ?", wanted.project)
+    if cursor is not None:
+        conditions.add("id < ?", cursor)
+    if wanted.awaits_person:
+        conditions.add(_IS_WAITING, wanted.project)
+    if wanted.hides_remote:
+        conditions.add(f"NOT {IS_REMOTE}")
+    if wanted.queue is not None:
+        conditions.add("+queue = ?", wanted.queue)
+    if wanted.owner is not None:
+        conditions.add("+owner = ?", wanted.owner)
+    if wanted.starters:
+        kinds = [f'"kind":"{kind}"' for kind in wanted.starters]  # as it appears in the JSON of a `Trigger`
+        conditions.add(f"({' OR '.join('instr(started_by, ?) > 0' for _ in kinds)})", *kinds)
+    # The bounds on `id` limit the part of the index that is read, and those on `created_at` are exact.
+    if wanted.since:
+        conditions.add("id >= ? AND created_at >= ?", _id_at(wanted.since - _CLOCK_SKEW_MS), wanted.since)
+    if wanted.until < FOREVER:
+        conditions.add("id < ? AND created_at < ?", _id_at(wanted.until + _CLOCK_SKEW_MS), wanted.until)
+    return conditions
+
+
+def _id_at(ms: int) -> str:
+    """Return the smallest id that a run created at the time `ms` can have.
+
+    Ids start with a 48-bit timestamp, so this turns a time range into an id range.
+    """
+    timestamp_max = (1 << 48) - 1
+    lowest_random_part = bytes(10)
+    return ids.make_id(min(max(ms, 0), timestamp_max), lowest_random_part)
+
+
+# --- the choice of an index --------------------------------------------------------------------------------------
+
+
+class _Scan(Frozen, kw_only=False):
+    """The ranges of an index that a list reads, one for each key. The empty key in `[{}]` matches every run."""
+
+    keys: Sequence[Mapping[str, str]]
+    index: str | None = None  # None lets SQLite choose
+
+
+async def _choose_scan(snapshot: Snapshot, wanted: RunFilter, actors: Sequence[str], conditions: _Conditions) -> _Scan:
+    """Choose the index for a filter without Git criteria, and add the criteria that it does not cover to `conditions`.
+
+    The index on pipeline name is preferred, and then that on run state, if they narrow the search enough.
+    """
     names = await _names_of(snapshot, wanted)
     if names is not None:
         if len(names) <= _NAME_KEYS_MAX:
-            return await _newest_of_pipelines(snapshot, names, wanted.states, conditions, count)
+            return _scan_by_name(names, wanted.states)
         conditions.add_one_of("name", names)
     elif wanted.name_part is not None:  # too many names match to list them
         conditions.add(_HAS_PART, wanted.name_part)
 
     if wanted.states:
         if _suits_state_index(wanted):
-            return await _newest_of(snapshot, [{"state": state} for state in wanted.states], conditions, count)
+            return _Scan([{"state": state} for state in wanted.states])
         conditions.add_one_of("state", wanted.states)
 
-    keys, source = _keys_of_origin(wanted, actors)
-    return await _newest_of(snapshot, keys, conditions, count, source=source)
+    return _scan_by_origin(wanted, actors)
 
 
-async def _newest_of_pipelines(
-    snapshot: Snapshot, names: Sequence[str], states: Sequence[str], conditions: _Conditions, count: int
-) -> Sequence[Row]:
-    """Return the newest `count` runs of a few pipelines, through an index on the name. Without `states`, all match."""
+def _scan_by_name(names: Sequence[str], states: Sequence[str]) -> _Scan:
+    """Return the scan for the runs of a few pipelines. Without `states`, all states match."""
     if not states:
-        return await _newest_of(snapshot, [{"name": name} for name in names], conditions, count)
-    keys = [{"name": name, "state": state} for name in names for state in states]
-    return await _newest_of(snapshot, keys, conditions, count, source="run INDEXED BY run_by_name_and_state")
+        return _Scan([{"name": name} for name in names])
+    return _Scan([{"name": name, "state": state} for name in names for state in states], "run_by_name_and_state")
 
 
-def _keys_of_origin(wanted: RunFilter, actors: Sequence[str]) -> tuple[list[dict[str, str]], str]:
-    """Choose the index on actor, owner, queue or trigger, and return the `keys` and the `source` for `_newest_of`.
-
-    If none applies, the result is a single empty key, which matches every run.
-    """
-    if not wanted.awaits_person:  # the few waiting runs are found by their ids
-        if actors:
-            return [{_ACTOR: actor} for actor in actors], "run INDEXED BY run_by_actor"
-        if wanted.owner is not None:
-            return [{"owner": wanted.owner}], "run INDEXED BY run_by_owner"
-        if wanted.queue is not None:
-            return [{"queue": wanted.queue}], "run INDEXED BY run_by_queue"
-        if wanted.starters:
-            return [{_STARTER: kind} for kind in wanted.starters], "run INDEXED BY run_by_starter"
-    return [{}], "run"
+def _scan_by_origin(wanted: RunFilter, actors: Sequence[str]) -> _Scan:
+    """Return the scan of the index on actor, owner, queue or trigger, or of all runs if none of them applies."""
+    if wanted.awaits_person:  # the few waiting runs are found by their ids
+        return _Scan([{}])
+    if actors:
+        return _Scan([{_ACTOR: actor} for actor in actors], "run_by_actor")
+    if wanted.owner is not None:
+        return _Scan([{"owner": wanted.owner}], "run_by_owner")
+    if wanted.queue is not None:
+        return _Scan([{"queue": wanted.queue}], "run_by_queue")
+    if wanted.starters:
+        return _Scan([{_STARTER: kind} for kind in wanted.starters], "run_by_starter")
+    return _Scan([{}])
 
 
-async def _newest_of_commits(
-    snapshot: Snapshot, wanted: RunFilter, git: GitFilter, conditions: _Conditions, count: int
-) -> Sequence[Row]:
-    """Return the newest `count` runs for a run list that is filtered by Git fields, such as the branch.
-
-    `git` holds the Git filters, and `wanted` the whole filter. The query uses the SQL index of the most selective Git
-    field.
-    """
+async def _choose_git_scan(snapshot: Snapshot, wanted: RunFilter, git: GitFilter, conditions: _Conditions) -> _Scan:
+    """Choose the index of the most selective Git criterion, and add the criteria that are not keys to `conditions`."""
     if wanted.name is not None:
         conditions.add_one_of("name", await matching_pipeline_names(snapshot, wanted.project, wanted.name))
     equal = {"repository": git.repository, "git_ref": git.ref, "pull_request": git.pull_request}
@@ -169,12 +272,12 @@ async def _newest_of_commits(
     states = wanted.states or list(State)
     if git.commit is None and git.pull_request is None:
         keys = [{"git_event": event, "state": state} for event in events for state in states]
-        return await _newest_of(snapshot, keys, conditions, count, source=f"run INDEXED BY {_index_for(git)}")
+        return _Scan(keys, _index_for(git))
     conditions.add_one_of("git_event", events)
     conditions.add_one_of("state", states)
     # A commit or pull request has few runs, so sorting them is cheap.
     index = "run_by_pull_request" if git.commit is None else "run_by_commit"
-    return await _newest_of(snapshot, [{}], conditions, count, source=f"run INDEXED BY {index}")
+    return _Scan([{}], index)
 
 
 def _index_for(git: GitFilter) -> str:
@@ -214,88 +317,17 @@ async def _names_of(snapshot: Snapshot, wanted: RunFilter) -> Sequence[str] | No
     return None if len(found) > _NAMES_MAX else found
 
 
-# True if a pipeline's name contains the parameter, ignoring case.
-_HAS_PART: Final = "instr(lower(name), lower(?)) > 0"
-# The first parameter is the `?` in `_HAS_PART`. ?2 is the project, ?3 an exact name or NULL for any, and ?4 the limit.
-_NAMES: Final = f"SELECT name FROM pipeline WHERE {_HAS_PART} AND project = ?2 AND name = COALESCE(?3, name) LIMIT ?4"
+# --- the query ---------------------------------------------------------------------------------------------------
 
 
-class _Conditions:
-    """Collects SQL conditions and their parameters."""
-
-    def __init__(self) -> None:
-        self.sql: list[str] = []
-        self.values: list[object] = []
-
-    def add(self, sql: str, *values: object) -> None:
-        self.sql.append(sql)
-        self.values += values
-
-    def add_one_of(self, column: str, values: Sequence[str]) -> None:
-        """Add the SQL condition that `column` has one of `values`.
-
-        The SQL is `+column IN (...)`. The unary plus stops SQLite from using an index for this condition.
-        """
-        self.add(f"+{column} IN ({', '.join('?' * len(values))})", *values)
-
-
-async def newest_id(snapshot: Snapshot, now: int) -> str:
-    """Return the greatest run id, ignoring ids that a wrong clock put far in the future. Return "" if there is none."""
-    sql = "SELECT MAX(id) FROM run WHERE id < ?"
-    return str(await snapshot.value(sql, (_id_at(now + limits.ID_AHEAD_MAX_MS),)) or "")
-
-
-def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
-    """Translate a filter for the run list into SQL conditions, such as those on project, owner and time.
-
-    Conditions on pipeline names, run states and Git context are not included.
-    """
-    found = _Conditions()
-    found.add("project = ?", wanted.project)
-    if cursor is not None:
-        found.add("id < ?", cursor)
-    if wanted.awaits_person:
-        found.add(_IS_WAITING, wanted.project)
-    if wanted.hides_remote:
-        found.add(f"NOT {IS_REMOTE}")
-    if wanted.queue is not None:
-        found.add("+queue = ?", wanted.queue)
-    if wanted.owner is not None:
-        found.add("+owner = ?", wanted.owner)
-    if wanted.starters:
-        kinds = [f'"kind":"{kind}"' for kind in wanted.starters]  # as it appears in the JSON of a `Trigger`
-        found.add(f"({' OR '.join('instr(started_by, ?) > 0' for _ in kinds)})", *kinds)
-    # The bounds on `id` limit the part of the index that is read, and those on `created_at` are exact.
-    if wanted.since:
-        found.add("id >= ? AND created_at >= ?", _id_at(wanted.since - _CLOCK_SKEW_MS), wanted.since)
-    if wanted.until < FOREVER:
-        found.add("id < ? AND created_at < ?", _id_at(wanted.until + _CLOCK_SKEW_MS), wanted.until)
-    return found
-
-
-def _id_at(ms: int) -> str:
-    """Return the smallest id that a run created at the time `ms` can have.
-
-    Ids start with a 48-bit timestamp, so this turns a time range into an id range.
-    """
-    timestamp_max = (1 << 48) - 1
-    lowest_random_part = bytes(10)
-    return ids.make_id(min(max(ms, 0), timestamp_max), lowest_random_part)
-
-
-async def _newest_of(
-    snapshot: Snapshot, keys: Sequence[Mapping[str, str]], conditions: _Conditions, count: int, *, source: str = "run"
-) -> Sequence[Row]:
-    """Return the newest `count` runs that meet all `conditions` and match at least one of the `keys`.
-
-    Each key maps columns to required values, for example `[{"state": "failed"}, {"state": "cancelled"}]`. The empty key
-    in `[{}]` matches every run. `source` is the FROM clause, which may name an index.
-    """
-    if not keys:
+async def _newest_of(snapshot: Snapshot, scan: _Scan, conditions: _Conditions, count: int) -> Sequence[Row]:
+    """Return the newest `count` runs that meet all `conditions` and match at least one key of `scan`."""
+    if not scan.keys:
         return []
+    source = "run" if scan.index is None else f"run INDEXED BY {scan.index}"
     parts = []
     values = []
-    for key in keys:
+    for key in scan.keys:
         where = " AND ".join([*conditions.sql, *(f"{column} = ?" for column in key)])
         parts.append(f"FROM {source} WHERE {where} ORDER BY id DESC LIMIT ?")
         values += [*conditions.values, *key.values(), count]
@@ -308,34 +340,3 @@ async def _newest_of(
     return await snapshot.rows(
         f"SELECT {RUN_COLUMNS} FROM run WHERE id IN ({newest}) ORDER BY id DESC", [*values, count]
     )
-
-
-async def waiting_by_pipeline(snapshot: Snapshot, project: str) -> dict[str, int]:
-    """Count the runs that are waiting for an approval or are paused for debugging, for each pipeline that has any."""
-    sql = f"SELECT name, COUNT(*) AS runs FROM run WHERE {_IS_WAITING} AND +project = ? GROUP BY +name"
-    return {row["name"]: row["runs"] for row in await snapshot.rows(sql, (project, project))}
-
-
-async def last_runs(
-    snapshot: Snapshot, project: str, names: Sequence[str], count: int, *, hides_remote: bool = False
-) -> dict[str, list[Any]]:
-    """Map each pipeline in `names` to its latest `count` runs, newest first.
-
-    Each run is a plain list: [id, number, state, created_at, started_at, finished_at, idle_ms, awaits_person,
-    is_undeployed].
-    """
-    rows = await snapshot.rows(_LAST_RUNS, (project, count, json.dumps(names), hides_remote))
-    return {name: json.loads(runs) for name, runs in rows}
-
-
-# One row for each pipeline, with its latest runs as JSON. ?1 is the project, ?2 the number of runs per pipeline, ?3 a
-# JSON list of pipeline names, and ?4 whether to skip remote runs. `asked.key` is a name's position in that list.
-_LAST_RUNS: Final = f"""
-SELECT asked.value AS name, (
-  SELECT json_group_array(json_array(
-    id, number, state, created_at, started_at, finished_at, idle_ms, awaits_person, is_undeployed))
-  FROM (
-    SELECT {TIMED_COLUMNS}
-    FROM run WHERE project = ?1 AND name = asked.value AND NOT (?4 AND {IS_REMOTE}) ORDER BY id DESC LIMIT ?2)) AS runs
-FROM json_each(?3) AS asked ORDER BY asked.key
-"""

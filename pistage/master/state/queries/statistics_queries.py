@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from sqlite3 import Row
 from typing import Final
 
-from pistage.core.machine.repository_runs import IS_PARTIAL, IS_REMOTE, is_remote_sql
+from pistage.core.machine.repository_runs import IS_PARTIAL, IS_REMOTE
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.plans.git import BRANCHES
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.pipeline_list_sql import PIPELINES_BY_ACTIVITY, PIPELINES_BY_NAME
 from pistage.master.state.queries.reuse_queries import SAVED_MS
 from pistage.master.state.queries.run_queries import TIMED_COLUMNS
 
@@ -42,17 +43,9 @@ async def pipelines(
     A pipeline is "absent" if its repository was removed, or no longer has it on the default branch. `only_existing`
     omits such pipelines. `with_unrun` adds the pipelines that are on a default branch but have never run.
     """
-    sql = _BY_ACTIVITY if is_by_activity else _BY_NAME
-    parameters = (
-        project,  # ?1
-        after,  # ?2
-        name_part,  # ?3
-        count,  # ?4
-        None if among is None else json.dumps(among),  # ?5
-        only_existing,  # ?6
-        with_unrun,  # ?7
-    )
-    return await snapshot.rows(sql, parameters)
+    sql = PIPELINES_BY_ACTIVITY if is_by_activity else PIPELINES_BY_NAME
+    among_json = None if among is None else json.dumps(among)
+    return await snapshot.rows(sql, (project, after, name_part, count, among_json, only_existing, with_unrun))
 
 
 async def pipelines_of_repository(snapshot: Snapshot, repository_id: str) -> tuple[str, ...] | None:
@@ -139,83 +132,14 @@ async def _first_rows(snapshot: Snapshot, sql: str, run_ids: Sequence[str], coun
     """
     rows: list[Row] = []
     for start in range(0, len(run_ids), _RUNS_AT_ONCE):
-        if len(rows) < count:
-            some = run_ids[start : start + _RUNS_AT_ONCE]
-            details = await snapshot.of_runs(some)
-            rows += await details.rows(sql, (json.dumps(some), count - len(rows)))
+        if len(rows) >= count:
+            break
+        batch = run_ids[start : start + _RUNS_AT_ONCE]
+        details = await snapshot.of_runs(batch)
+        rows += await details.rows(sql, (json.dumps(batch), count - len(rows)))
     return rows
 
 
-# The function `pipelines` runs `_BY_NAME` or `_BY_ACTIVITY`, which are built from the fragments below. Both read:
-#
-#     SELECT cursor, name, active_at, is_absent, repository  -- of the pipelines that have runs (`_PIPELINES`)
-#     UNION ALL SELECT the same columns                      -- of those that have never run (`_UNRUN`)
-#     ORDER BY cursor LIMIT count
-#
-# The parameters are ?1 project, ?2 `after`, ?3 `name_part`, ?4 `count`, ?5 `among` as JSON or NULL, ?6 `only_existing`
-# and ?7 `with_unrun`. In the fragments, `pipeline` is the pipeline being examined, and `latest` is its latest run.
-
-# The current commit of the default branch of `repository`.
-_CURRENT_COMMIT: Final = f"""(SELECT commit_id FROM head
-WHERE repository_id = repository.id AND ref = '{BRANCHES}' || default_branch)"""
-# The commit of the pipeline's latest run on that branch.
-_LAST_RUN_COMMIT: Final = f"""(
-SELECT git_commit FROM run INDEXED BY run_by_name_and_ref
-WHERE run.project = ?1 AND run.name = pipeline.name AND run.git_ref = '{BRANCHES}' || default_branch
-  AND run.repository_id IS NOT NULL
-ORDER BY run.id DESC LIMIT 1)"""
-# Whether the pipeline's repository still exists and has the pipeline. It does in each of these cases:
-# - The pipelines of its default branch have not been read (`pipelines` is NULL).
-# - They include this pipeline.
-# - The pipeline has a run for the current commit. This covers a run that only reports an unreadable pipeline file.
-_IS_PRESENT: Final = f"""EXISTS (
-SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = latest.repository AND (
-  repository.pipelines IS NULL
-  OR pipeline.name IN (SELECT value FROM json_each(repository.pipelines))
-  OR {_CURRENT_COMMIT} = {_LAST_RUN_COMMIT}))"""
-# Only a pipeline that came from a repository can be absent.
-_IS_ABSENT: Final = f"(latest.repository_id IS NOT NULL AND NOT {_IS_PRESENT})"
-# `_PIPELINES` and `_UNRUN` are each the middle of a SELECT: `COLUMNS FROM TABLES WHERE CONDITIONS`. `_BY_NAME` and
-# `_BY_ACTIVITY` complete them as `SELECT cursor, {fragment} AND condition on the cursor`, and take the union of both.
-#
-# This one is for pipelines that have runs. `repository` comes from any run that has one. A pipeline is selected if:
-# - its name contains ?3, in any case,
-# - its name is in the list ?5, unless that is NULL,
-# - it is not absent, if ?6 is true, and
-# - its latest run is not a remote run, which is a run of a user's working tree.
-_PIPELINES: Final = f"""
-pipeline.name, latest.created_at AS active_at, {_IS_ABSENT} AS is_absent, (
-  SELECT repository FROM run INDEXED BY run_by_name_and_ref
-  WHERE project = ?1 AND name = pipeline.name AND repository_id IS NOT NULL LIMIT 1) AS repository
-FROM pipeline CROSS JOIN run AS latest
-ON latest.id = (SELECT MAX(id) FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = pipeline.name)
-WHERE pipeline.project = ?1
-AND instr(lower(pipeline.name), lower(?3)) > 0
-AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5)))
-AND NOT (?6 AND is_absent)
-AND NOT {is_remote_sql("latest")}
-"""
-# This fragment is for pipelines that are on a default branch but have never run. `listed.value` is such a name. It
-# selects nothing unless ?7 is true. Its columns are `name`, `active_at` (NULL), `is_absent` (0) and `repository`.
-_UNRUN: Final = """
-listed.value, NULL, 0, repository.name FROM repository, json_each(repository.pipelines) AS listed
-WHERE ?7 AND repository.project = ?1 AND instr(lower(listed.value), lower(?3)) > 0
-AND (?5 IS NULL OR listed.value IN (SELECT value FROM json_each(?5)))
-AND NOT EXISTS (SELECT 1 FROM run INDEXED BY run_by_name WHERE run.project = ?1 AND run.name = listed.value)
-"""
-# The cursor is the pipeline's name, and a page starts after the name ?2.
-_BY_NAME: Final = f"""
-SELECT pipeline.name AS cursor, {_PIPELINES} AND pipeline.name > ?2
-UNION ALL SELECT listed.value, {_UNRUN} AND listed.value > ?2
-ORDER BY 1 LIMIT ?4
-"""
-# The cursor is the id of the latest run, or '!' and the name for a pipeline without runs. '!' sorts before every run
-# id, so those pipelines come last. ?2 is '' for the first page.
-_BY_ACTIVITY: Final = f"""
-SELECT latest.id AS cursor, {_PIPELINES} AND (?2 = '' OR latest.id < ?2)
-UNION ALL SELECT '!' || listed.value, {_UNRUN} AND (?2 = '' OR '!' || listed.value < ?2)
-ORDER BY 1 DESC LIMIT ?4
-"""
 # ?1 is the project, ?2 the possible repository names as JSON, ?3 the pipeline, and ?4 the ref prefix of branches.
 # Manual runs do not count, because `_LAST_RUNS_OF_REF` would not return them.
 # If several repositories qualify, the one with the longest name wins.
@@ -232,7 +156,7 @@ ORDER BY length(name) DESC LIMIT 1
 # - `was_held` means that a failed step was paused for debugging.
 # - `has_hits` means that a task was a "hit": it reused an earlier result instead of running. A `task_key` row exists
 #   only for a task with `reuse`, and its reason is empty for a hit.
-_RUN: Final = f"""
+_RUN_COLUMNS: Final = f"""
 {TIMED_COLUMNS}, idle_before_start_ms, retry_of, git_commit, debugged IS NOT NULL AS is_debugged,
 EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held,
 EXISTS (SELECT 1 FROM task_key WHERE task_key.run_id = run.id AND task_key.reason = '') AS has_hits
@@ -240,12 +164,12 @@ EXISTS (SELECT 1 FROM task_key WHERE task_key.run_id = run.id AND task_key.reaso
 # In these two queries: ?1 project, ?2 pipeline, ?3 limit, ?4 `is_untrusted`, ?5 `is_backfill`, ?6 ref. The first
 # leaves out remote runs, and runs of only some of the pipeline's tasks. The second leaves out manual runs.
 _LAST_RUNS: Final = f"""
-SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4
+SELECT {_RUN_COLUMNS} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4
   AND is_backfill = ?5 AND NOT {IS_PARTIAL} AND NOT {IS_REMOTE}
 ORDER BY id DESC LIMIT ?3
 """
 _LAST_RUNS_OF_REF: Final = f"""
-SELECT {_RUN} FROM run INDEXED BY run_by_name_and_ref
+SELECT {_RUN_COLUMNS} FROM run INDEXED BY run_by_name_and_ref
 WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4 AND git_ref = ?6 AND repository_id IS NOT NULL
   AND git_event IS NOT 'manual' AND is_backfill = ?5
 ORDER BY id DESC LIMIT ?3
@@ -268,17 +192,19 @@ WHERE pipeline IN (SELECT value FROM json_each(?2))
 """
 # The remaining queries take a JSON list of ids (`asked`) and a limit. CROSS JOIN preserves the order of the list, so
 # that LIMIT stops the scan early.
-_OF_RUNS: Final = "FROM json_each(?) AS asked CROSS JOIN task ON task.run_id = asked.value"
+_FROM_TASKS_OF_RUNS: Final = "FROM json_each(?) AS asked CROSS JOIN task ON task.run_id = asked.value"
 # The task was executed to its end in this run. `kept_from` is set if its result was taken from another run.
-_HAS_RUN: Final = "task.attempt_id IS NOT NULL AND task.kept_from IS NULL AND task.finished_at IS NOT NULL"
+_WAS_EXECUTED: Final = "task.attempt_id IS NOT NULL AND task.kept_from IS NULL AND task.finished_at IS NOT NULL"
 # The tasks that were executed or were hits. For a hit, `SAVED_MS` is the duration of the task whose result it reused.
 _TASKS: Final = f"""
 SELECT task.run_id, task.name, task.state, task.started_at, task.finished_at, task.reuse_state, {SAVED_MS} AS saved_ms,
   EXISTS (SELECT 1 FROM hold WHERE hold.run_id = task.run_id AND hold.task = task.name) AS was_held
-{_OF_RUNS} WHERE ({_HAS_RUN}) OR task.reuse_state = 'hit' LIMIT ?
+{_FROM_TASKS_OF_RUNS} WHERE ({_WAS_EXECUTED}) OR task.reuse_state = 'hit' LIMIT ?
 """
 # `SPEC` is the task's plan, or that of its matrix if it is a job without a plan of its own.
-_SPECS: Final = f"SELECT task.run_id, task.name, task.attempt_id, {SPEC} AS spec {_OF_RUNS} WHERE {_HAS_RUN} LIMIT ?"
+_SPECS: Final = f"""
+SELECT task.run_id, task.name, task.attempt_id, {SPEC} AS spec {_FROM_TASKS_OF_RUNS} WHERE {_WAS_EXECUTED} LIMIT ?
+"""
 _STEPS: Final = """
 SELECT attempt_id, step.id, state, started_at, finished_at, cpu_ms, memory_bytes, EXISTS (
   SELECT 1 FROM attempt CROSS JOIN hold ON hold.run_id = attempt.run_id AND hold.attempt_id = attempt.id

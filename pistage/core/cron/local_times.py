@@ -26,21 +26,21 @@ def at_or_after(cron: Cron, local_s: int) -> int | None:
     once.
     """
     day, second = divmod(local_s, _DAY_S)
-    first = _day_at_or_after(cron, day)
-    if first == day:
+    matching_day = _day_at_or_after(cron, day)
+    if matching_day == day:
         time = _time_at_or_after(cron, second)
         if time is not None:
             return day * _DAY_S + time
-        first = _day_at_or_after(cron, day + 1)
-    if first is None:
+        matching_day = _day_at_or_after(cron, day + 1)
+    if matching_day is None:
         return None
     earliest_time = _lowest(cron.hours.bits) * 3600 + _lowest(cron.minutes.bits) * 60 + _lowest(cron.seconds.bits)
-    return first * _DAY_S + earliest_time
+    return matching_day * _DAY_S + earliest_time
 
 
 def days_in(cron: Cron, year: int, month: int) -> int:
     """Return the days of a month that match the day fields, as a bit set. The month and year fields are ignored."""
-    first_weekday = date(year, month, 1).toordinal() % 7
+    first_weekday = date(year, month, 1).toordinal() % 7  # ordinal 1 is a Monday, so 0 is Sunday
     last_day = month_length(year, month)
     whole_month = (2 << last_day) - 2  # the bits from 1 to `last_day`
     days = _matching_day_field(cron, first_weekday, last_day) & whole_month
@@ -87,32 +87,25 @@ def _day_at_or_after(cron: Cron, day: int) -> int | None:
     Days are counted from 1970-01-01.
     """
     start = date.fromordinal(day + _EPOCH_DAY)
-    year = start.year
-    month = start.month
-    least = start.day  # the first day of `month` that may match
+    # The earliest date that may still match. Each round finds a match, or moves it to a later month.
+    year, month, day_of_month = start.year, start.month, start.day
+    restricts_years = cron.years.bits != 0
     while year <= YEAR_LAST:
-        restricts_years = cron.years.bits != 0
         if restricts_years and not _has_bit(cron.years.bits, year):
-            later = _next_bit(cron.years.bits, year)
-            if later is None:
+            matching_year = _next_bit(cron.years.bits, year)
+            if matching_year is None:
                 return None
-            year = later
-            month = 1
-            least = 1
-        found = _next_bit(cron.months.bits, month)
-        if found is None:
-            year = year + 1
-            month = 1
-            least = 1
+            year, month, day_of_month = matching_year, 1, 1
+        matching_month = _next_bit(cron.months.bits, month)
+        if matching_month is None:
+            year, month, day_of_month = year + 1, 1, 1
             continue
-        if found != month:
-            month = found
-            least = 1
-        named = _next_bit(days_in(cron, year, month), least)
-        if named is not None:
-            return date(year, month, named).toordinal() - _EPOCH_DAY
-        year, month = (year, month + 1) if month < 12 else (year + 1, 1)
-        least = 1
+        if matching_month != month:
+            month, day_of_month = matching_month, 1
+        matching_day = _next_bit(days_in(cron, year, month), day_of_month)
+        if matching_day is not None:
+            return date(year, month, matching_day).toordinal() - _EPOCH_DAY
+        year, month, day_of_month = (year, month + 1, 1) if month < 12 else (year + 1, 1, 1)
     return None
 
 
@@ -138,27 +131,28 @@ def _time_at_or_after(cron: Cron, time_of_day: int) -> int | None:
     return found * 3600 + _lowest(cron.minutes.bits) * 60 + _lowest(cron.seconds.bits)
 
 
-def _nearest_weekday(day: int, first: int, last: int) -> int:
+def _nearest_weekday(day: int, first_weekday: int, last_day: int) -> int:
     """Return the day from Monday to Friday that is nearest to `day` within the same month.
 
-    The month starts on the weekday `first` and has `last` days.
+    The month starts on the weekday `first_weekday` and has `last_day` days.
     """
-    match (first + day - 1) % 7:
+    match (first_weekday + day - 1) % 7:
         case 6:  # Saturday: the Friday before, or Monday the 3rd if that Friday is in another month
             return day - 1 if day > 1 else 3
         case 0:  # Sunday: the Monday after, or the Friday before if that Monday is in another month
-            return day + 1 if day < last else day - 2
+            return day + 1 if day < last_day else day - 2
         case _:
             return day
 
 
-def _on_weekdays(bits: int, first: int) -> int:
+def _on_weekdays(bits: int, first_weekday: int) -> int:
     """Return the days of a month that fall on given weekdays, as a bit set in which bit 1 is day 1.
 
-    `bits` is the bit set of the wanted weekdays, and `first` is the weekday on which the month starts. The result
-    covers five full weeks, so it can include days up to 35.
+    `bits` is the bit set of the wanted weekdays. For example, Fridays in a month that starts on a Wednesday give the
+    days 3, 10, 17, 24 and 31. The result covers five full weeks, so it can include days up to 35.
     """
-    first_week = (bits >> first | bits << (7 - first)) & _SEVEN_DAYS  # rotated, so that bit 0 is day 1
+    # Rotate the seven bits, so that bit 0 stands for the weekday of day 1.
+    first_week = (bits >> first_weekday | bits << (7 - first_weekday)) & _SEVEN_DAYS
     return (first_week * _EVERY_WEEK) << 1
 
 

@@ -1,13 +1,11 @@
-"""Links users to their accounts at Git providers and the single sign-on provider, and finds the users behind an
-account.
+"""Links users to their accounts at Git providers and the single sign-on provider, and finds the users of an account.
 
-A user can link an account themselves, by logging in at the provider. Such a "self link" (`is_self`) proves only that
-the user owns the account with that id. It does not prove that the user has no other account there, since they may have
-linked a spare one. Nor does it prove that the user still has the account's login, which they can give away.
-
-A "login" is an account's user name at its provider. A "place" is a provider's URL without the scheme. A user's
-"subject" is the one account with which they sign in to Pistage, stored as "ISSUER_URL ACCOUNT_ID". For example, the
-subject "https://git.example.com 42" has the place `git.example.com`, and that account may have the login `ann`.
+- A "login" is an account's user name at its provider, and a "place" is the provider's URL without the scheme.
+- A "link" is a row of `linked_account`. An account has one link for each login that it has had.
+- A user's "subject" is the one account with which they sign in to Pistage, stored as "ISSUER_URL ACCOUNT_ID", such as
+  "https://git.example.com 42".
+- A "self link" (`is_self`) is one that the user has made by logging in at the provider. It proves only that they own
+  the account with that id. They may have another account there, and may since have given the login away.
 """
 
 from __future__ import annotations
@@ -24,24 +22,31 @@ from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 from pistage.remedies import RemedyCode
 
-#: The query of `users_of`. :place, :id and :login describe the account, and :subject is "PLACE ID". An empty :id or
-#: :login is unknown and matches nothing. The three parts, which UNION joins, select users:
-#: 1. with a link to :id at this provider, or a link at any provider whose login is :login or `:login@domain`;
-#: 2. whose subject is this account (`replace` drops a trailing slash of the issuer's URL);
-#: 3. whose current or former name is :login, `:login@domain`, or for single sign-on users a form like `:login-2`.
-_POSSIBLE_OWNERS: Final = """
+# In the next queries, :place, :id and :login describe an account. An empty :id or :login matches nothing.
+
+#: Selects the users with a link to :id at this provider, or a link at any provider to :login or `:login@domain`.
+_BY_LINK: Final = """
 SELECT user FROM linked_account
 WHERE (:id != '' AND account_id = :id AND provider IN ('https://' || :place, 'http://' || :place))
   OR (:login != '' AND (login = :login OR instr(login, :login || '@') = 1))
-UNION SELECT name FROM user
+"""
+#: Selects the users who sign in with this account. :subject is "PLACE ID", and `replace` drops a trailing slash of the
+#: issuer's URL.
+_BY_SUBJECT: Final = """
+SELECT name FROM user
 WHERE :id != '' AND replace(subject, '/ ', ' ') COLLATE NOCASE IN ('https://' || :subject, 'http://' || :subject)
-UNION SELECT user FROM (
-  SELECT name AS user, name, kind FROM user
-  UNION ALL SELECT user.name, former.name, kind FROM former_user AS former JOIN user ON user.name = former.user
-)
+"""
+_CURRENT_AND_FORMER_NAMES: Final = """
+SELECT name AS user, name, kind FROM user
+UNION ALL SELECT user.name, former.name, kind FROM former_user AS former JOIN user ON user.name = former.user
+"""
+#: Selects the users who are or were named :login or `:login@domain`, or with single sign-on a form like `:login-2`.
+_BY_NAME: Final = f"""
+SELECT user FROM ({_CURRENT_AND_FORMER_NAMES})
 WHERE :login != '' AND (name = :login OR instr(name, :login || '@') = 1
   OR (kind = 'sso' AND name GLOB '*[0-9]' AND rtrim(name, '0123456789') = :login || '-'))
 """
+_POSSIBLE_OWNERS: Final = f"{_BY_LINK} UNION {_BY_SUBJECT} UNION {_BY_NAME}"
 #: Selects the user named :login, and the users who are linked to :login at this provider, except by `is_self` links.
 _HAS_LOGIN: Final = """
 SELECT user FROM linked_account
@@ -183,19 +188,17 @@ def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
     """
     name = accounts.require_account(tx, command.user).name
     provider = provider_of(command.provider)
-    issuer, _, subject_id = _subject_of(tx, name).partition(" ")
-    has_subject_there = bool(issuer) and provider_of(issuer) == provider
+    subject_id = _subject_id_at(tx, name, provider)
     if command.keeps_link:
-        if has_subject_there and command.account_id == subject_id:
+        if command.account_id == subject_id:
             _remove_subject(tx, name)
         return
     removed = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).fetchall()
-    # An account has one row for each login that it has had. For a self link, remove all these rows, and also end the
-    # ability to log in with the account. Otherwise the next sign-on would link the account again without `is_self`, and
-    # so with more trust than before.
+    # Removing one self link removes the account's other self links, and also ends the ability to log in with it.
+    # Otherwise the next sign-on would link the account again without `is_self`, and so with more trust than before.
     self_linked_ids = sorted({account_id for account_id, is_self in removed if is_self})
     tx.db.executemany(_UNLINK_SELF, [(name, provider, account_id) for account_id in self_linked_ids])
-    if has_subject_there and (_selects_whole_account(command, subject_id) or subject_id in self_linked_ids):
+    if subject_id is not None and (_selects_whole_account(command, subject_id) or subject_id in self_linked_ids):
         _remove_subject(tx, name)
     elif not removed:
         message = f"{name} has no such account at {provider[:200]}"
@@ -235,6 +238,12 @@ def _remove_subject(tx: Transaction, name: str) -> None:
     tx.db.execute("UPDATE user SET subject = NULL, is_own_subject = 0 WHERE name = ?", (name,))
     rows.remove_sessions(tx, "owner = ?", (name,))
     accounts.set_groups(tx, name, groups=(), roles={}, is_operator=False)
+
+
+def _subject_id_at(tx: Transaction, name: str, provider: str) -> str | None:
+    """Return the id of the account with which a user signs in, or None if they do not sign in at this provider."""
+    issuer, _, account_id = _subject_of(tx, name).partition(" ")
+    return account_id if issuer and provider_of(issuer) == provider else None
 
 
 def _subject_of(tx: Transaction, name: str) -> str:

@@ -34,7 +34,7 @@ from pistage.errors import Code, PistageError
 # A deployment is 'planned' until its task is ready. In the `WAITING` states, it lacks only its environment or approval.
 _IS_UNSTARTED: Final = f"(deployment.state IN {WAITING} OR deployment.state = 'planned')"
 #: For each kind of pause, the assignment to the `environment` row that ends it.
-_RESUME: Final = {
+_END_PAUSE: Final = {
     PauseKind.FREEZE: "freeze_reason = '', frozen_by = ''",
     PauseKind.RESTORE: "is_known = 1",
     PauseKind.ROLLBACK: "rollback_run = ''",
@@ -42,7 +42,7 @@ _RESUME: Final = {
 }
 #: Lets the unstarted deployments of one run pass a pause. ?1 to ?3 are the place, ?4 is the kind of pause, and ?5 is
 #: the run's id. `replace` first removes the kind, so that it is not listed twice.
-_ALLOW: Final = f"""
+_LET_RUN_PASS: Final = f"""
 UPDATE deployment SET allowed = replace(allowed, ?4, '') || ?4 WHERE {HERE} AND run_id = ?5 AND {_IS_UNSTARTED}
 """
 # Lets the deployment with the given run id and position pass the pause of a rollback, in two cases:
@@ -55,8 +55,8 @@ WHERE run.id = run_id AND run_id = ? AND position = ?
 AND (is_retirement
   OR {IS_BY_PERSON} AND (run.git_event IS 'manual' OR run.retry_of IS NOT NULL))
 """
-#: The start of a query for a deployment's place and its run's title, such as "Deploy#12".
-_TITLED: Final = "SELECT deployment.project, environment, deployment.scope, pipeline || '#' || deployment.number"
+#: The columns for a deployment's place and its run's title, such as "Deploy#12".
+_PLACE_AND_TITLE: Final = "deployment.project, environment, deployment.scope, pipeline || '#' || deployment.number"
 _HAS_STARTED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = attempt.id AND step.started_at IS NOT NULL)"
 # A lost agent may have started a step without reporting it.
 _HAS_STARTED_ON_LOST_AGENT: Final = """
@@ -67,8 +67,8 @@ attempt.started_at IS NOT NULL AND EXISTS (SELECT 1 FROM agent WHERE id = attemp
 # 2. No restore pause applies to the deployment: there is none (`is_known`), or the deployment may pass it. Otherwise
 #    that pause already holds it back.
 # 3. The attempt has got far enough to change the environment.
-_LOST: Final = f"""
-{_TITLED} FROM attempt JOIN task USING (run_id, position)
+_LOST_DEPLOYMENT: Final = f"""
+SELECT {_PLACE_AND_TITLE} FROM attempt JOIN task USING (run_id, position)
 JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
 JOIN environment ON {OF_DEPLOYMENT}
 WHERE attempt.id = ?
@@ -86,7 +86,8 @@ AND (state != 'running' OR is_rollback)
 """
 # Selects each rollback that has not started, or that no later deployment of the same task has replaced.
 _ROLLBACKS_IN_EFFECT: Final = f"""
-{_TITLED} FROM deployment WHERE is_rollback AND ({_IS_UNSTARTED} OR begun = ({_LATEST_OF_SAME_TASK})) ORDER BY id
+SELECT {_PLACE_AND_TITLE} FROM deployment
+WHERE is_rollback AND ({_IS_UNSTARTED} OR begun = ({_LATEST_OF_SAME_TASK})) ORDER BY id
 """
 
 
@@ -105,7 +106,7 @@ def note_created(tx: Transaction, task_id: tuple[str, int]) -> None:
 
 def note_rollback(tx: Transaction, key: TaskKey) -> None:
     """Pause the environment of a new rollback."""
-    sql = f"{_TITLED} FROM deployment WHERE run_id = ? AND position = ?"
+    sql = f"SELECT {_PLACE_AND_TITLE} FROM deployment WHERE run_id = ? AND position = ?"
     _pause(tx, PauseKind.ROLLBACK, tx.db.execute(sql, key.id).fetchall())
 
 
@@ -114,7 +115,7 @@ def note_loss(tx: Transaction, attempt_id: str) -> bool:
 
     Return whether an environment was paused.
     """
-    rows = tx.db.execute(_LOST, (attempt_id,)).fetchall() if environment_scopes.has_pauses(tx.db) else []
+    rows = tx.db.execute(_LOST_DEPLOYMENT, (attempt_id,)).fetchall() if environment_scopes.has_pauses(tx.db) else []
     _pause(tx, PauseKind.LOST, rows)
     return bool(rows)
 
@@ -128,12 +129,14 @@ def resume(tx: Transaction, command: c.ResumeEnvironment) -> None:
     """End some pauses of an environment, or let the deployment of one run pass them."""
     place = environment_scopes.find(tx.db, command.project, command.name, command.repository)
     for kind in command.kinds:
-        if not command.run_id:
-            tx.db.execute(f"UPDATE environment SET {_RESUME[kind]} WHERE {NAMED}", place)
-        elif not tx.db.execute(_ALLOW, (*place, kind, command.run_id)).rowcount:
-            message = f"that run has no deployment that waits for {command.name!r}"
-            raise PistageError(Code.CONFLICT, message, hint="pistage environment show lists what waits")
-    _decide_again(tx, place)
+        if command.run_id:
+            allowed_count = tx.db.execute(_LET_RUN_PASS, (*place, kind, command.run_id)).rowcount
+            if not allowed_count:
+                message = f"that run has no deployment that waits for {command.name!r}"
+                raise PistageError(Code.CONFLICT, message, hint="pistage environment show lists what waits")
+        else:
+            tx.db.execute(f"UPDATE environment SET {_END_PAUSE[kind]} WHERE {NAMED}", place)
+    _reconsider_waiting_deployments(tx, place)
 
 
 def revoke(tx: Transaction, place: Sequence[str], kind: PauseKind) -> None:
@@ -144,15 +147,15 @@ def revoke(tx: Transaction, place: Sequence[str], kind: PauseKind) -> None:
 
 
 def _pause(tx: Transaction, kind: PauseKind, rows: Sequence[Sequence[str]]) -> None:
-    """Pause environments for a rollback or a lost deployment. Each row is a place and a title, as in `_TITLED`."""
+    """Pause environments for a rollback or a lost deployment. Each row has the columns `_PLACE_AND_TITLE`."""
     for *place, title in rows:
         # The column `rollback_run` or `lost_run` holds the title (?4) of the run that has caused the pause.
         tx.db.execute(f"UPDATE environment SET {kind}_run = ?4 WHERE {NAMED}", (*place, title))
         revoke(tx, place, kind)
-        _decide_again(tx, place)
+        _reconsider_waiting_deployments(tx, place)
 
 
-def _decide_again(tx: Transaction, place: Sequence[str]) -> None:
+def _reconsider_waiting_deployments(tx: Transaction, place: Sequence[str]) -> None:
     """Make the leader reconsider the waiting deployments of an environment."""
     tx.db.execute(f"UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING}", place)
     project, name, _scope = place

@@ -20,29 +20,42 @@ from pistage.core.plans.secrets import KEPT_PASSWORD
 
 # The number of tasks that are assigned to an agent, but still wait for capacity there. Their stored state is `running`,
 # but they count as `queued`.
-_UNPLACED: Final = (
+_UNPLACED_COUNT: Final = (
     "(SELECT COUNT(*) FROM task INDEXED BY task_unplaced WHERE unplaced_at IS NOT NULL AND run_id = run.id)"
 )
-# What to add to the count of a state, in order to move the unplaced tasks from `running` to `queued`.
-_CORRECTIONS: Final = {State.QUEUED: f" + {_UNPLACED}", State.RUNNING: f" - {_UNPLACED}"}
-# The number of the run's tasks in `{state}`. It comes from an index, without reading the task rows.
-_IN_STATE: Final = "(SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
-# How many of those must not be counted. A matrix counts as one task until its jobs are created, and then only the jobs
-# count. The same applies to a call (a task that runs another pipeline) and its members (that pipeline's tasks).
-# Matrices and calls have `legs_max`. A job names its matrix in `leg_of`, and a member names its call in `call_of`.
-_EXPANDED_IN_STATE: Final = (
-    "(SELECT COUNT(*) FROM task AS matrix WHERE state = '{state}' AND run_id = run.id AND legs_max IS NOT NULL"
-    " AND EXISTS (SELECT 1 FROM task AS leg WHERE leg.run_id = matrix.run_id AND leg.leg_of = matrix.position"
-    " UNION ALL SELECT 1 FROM task AS member WHERE member.run_id = matrix.run_id AND member.call_of = matrix.position))"
-)
-# The arguments of `json_object`: each state, followed by its count.
-_COUNTED: Final = ", ".join(
-    f"'{state}', {_IN_STATE.format(state=state)} - {_EXPANDED_IN_STATE.format(state=state)}"
-    + _CORRECTIONS.get(state, "")
-    for state in State
-)
+
+
+def _task_count_sql(state: State) -> str:
+    """Return an SQL expression for the number of tasks of `run` that are shown in `state`."""
+    # This count comes from an index, without reading the task rows.
+    stored = f"(SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
+    # A matrix counts as one task until its jobs are created, and then only the jobs count. The same applies to a call
+    # (a task that runs another pipeline) and its members (that pipeline's tasks). Matrices and calls have `legs_max`.
+    jobs = "SELECT 1 FROM task AS leg WHERE leg.run_id = matrix.run_id AND leg.leg_of = matrix.position"
+    members = "SELECT 1 FROM task AS member WHERE member.run_id = matrix.run_id AND member.call_of = matrix.position"
+    expanded = (
+        f"(SELECT COUNT(*) FROM task AS matrix WHERE state = '{state}' AND run_id = run.id AND legs_max IS NOT NULL"
+        f" AND EXISTS ({jobs} UNION ALL {members}))"
+    )
+    if state is State.QUEUED:
+        return f"{stored} - {expanded} + {_UNPLACED_COUNT}"
+    if state is State.RUNNING:
+        return f"{stored} - {expanded} - {_UNPLACED_COUNT}"
+    return f"{stored} - {expanded}"
+
+
+def _with_retried_runs_sql(run_ids_query: str) -> str:
+    """Extend a query for run ids with the runs that they retry (`retry_of`), the runs that those retry, and so on."""
+    return f"""
+    WITH RECURSIVE retried (id) AS (
+      {run_ids_query} UNION SELECT retry_of FROM retried JOIN run USING (id) WHERE retry_of IS NOT NULL)
+    SELECT id FROM retried
+    """
+
+
+_STATES_WITH_COUNTS: Final = ", ".join(f"'{state}', {_task_count_sql(state)}" for state in State)
 #: SQL expression: the number of tasks of `run` in each state, as a JSON object.
-TASK_COUNTS: Final = f"COALESCE(run.task_counts, json_object({_COUNTED}))"
+TASK_COUNTS: Final = f"COALESCE(run.task_counts, json_object({_STATES_WITH_COUNTS}))"
 _EVENT_BYTES: Final = 160  # the estimate for an event, with its share of the rows of attempts and steps
 #: SQL expression: the approximate size in bytes of the details of `run`. It is valid only before the run is compacted.
 #: Events are counted only until they alone exceed the size limit.
@@ -56,7 +69,7 @@ DETAILS_BYTES: Final = f"""
       SELECT 1 FROM event WHERE run_id = run.id LIMIT {limits.COMPACTED_BYTES_MAX // _EVENT_BYTES + 1})))
 """
 # Selects a finished run that is not compacted yet. Only a compacted run has `task_counts`.
-_RUN: Final = f"""
+_UNCOMPACTED_RUN: Final = f"""
 SELECT {TASK_COUNTS}, {DETAILS_BYTES}, source FROM run
 WHERE id = ? AND finished_at IS NOT NULL AND task_counts IS NULL
 """
@@ -70,33 +83,26 @@ SELECT 1 FROM task WHERE run_id = ? AND instr(spec, '"password":"') AND EXISTS (
   SELECT 1 FROM json_tree(IIF(json_valid(spec), spec, '{{}}'))
   WHERE key = 'password' AND path GLOB '*auth' AND atom != '' AND atom NOT GLOB '{KEPT_PASSWORD}*')
 """
-# A template for `str.format`, where `{}` is a query for run ids. It selects those runs, the runs that they retry
-# (`retry_of`), the runs that those retry, and so on.
-_RETRIED: Final = """
-WITH RECURSIVE retried (id) AS (
-  {} UNION SELECT retry_of FROM retried JOIN run USING (id) WHERE retry_of IS NOT NULL)
-SELECT id FROM retried
-"""
-_UNFINISHED_RUNS: Final = "run WHERE state IN ('pending', 'queued', 'running')"
-_RETRIED_BY_UNFINISHED: Final = f"SELECT retry_of FROM {_UNFINISHED_RUNS} AND retry_of IS NOT NULL"
+_FROM_UNFINISHED_RUNS: Final = "FROM run WHERE state IN ('pending', 'queued', 'running')"
+_RETRIED_BY_UNFINISHED: Final = f"SELECT retry_of {_FROM_UNFINISHED_RUNS} AND retry_of IS NOT NULL"
 # Selects the runs that unfinished runs read: those that they retry, and those whose tasks they have taken over.
-_IN_USE: Final = f"""
-{_RETRIED.format(_RETRIED_BY_UNFINISHED)}
-UNION SELECT kept_from FROM kept_task WHERE run_id IN (SELECT id FROM {_UNFINISHED_RUNS})
+_RUNS_IN_USE: Final = f"""
+{_with_retried_runs_sql(_RETRIED_BY_UNFINISHED)}
+UNION SELECT kept_from FROM kept_task WHERE run_id IN (SELECT id {_FROM_UNFINISHED_RUNS})
 """
 # Selects the runs that a retry of the run with the id ?1 will read: that run, the earlier runs in its chain of retries,
 # and the runs whose tasks it has taken over (`kept_from`).
 _READ_BY_RETRY: Final = f"""
-{_RETRIED.format("SELECT ?1")} UNION SELECT kept_from FROM kept_task WHERE run_id = ?1 ORDER BY 1
+{_with_retried_runs_sql("SELECT ?1")} UNION SELECT kept_from FROM kept_task WHERE run_id = ?1 ORDER BY 1
 """
 
 
 def compact(tx: Transaction, command: c.CompactRuns) -> dict[str, object]:
     """Compact the listed runs, or postpone those that cannot be compacted. The result has the number compacted."""
-    in_use = {run_id for (run_id,) in tx.db.execute(_IN_USE)}
+    in_use = {run_id for (run_id,) in tx.db.execute(_RUNS_IN_USE)}
     compacted = 0
     for run_id in command.run_ids:
-        if (row := tx.db.execute(_RUN, (run_id,)).fetchone()) is None:
+        if (row := tx.db.execute(_UNCOMPACTED_RUN, (run_id,)).fetchone()) is None:
             continue
         task_counts, size, source = row
         if run_id in in_use:

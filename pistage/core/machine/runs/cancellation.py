@@ -1,22 +1,17 @@
 """Cancels runs and individual tasks, with a grace period for cleanup work.
 
-A task's cleanup work is its steps with `when: always`, which the agent still runs. A run's cleanup work is its tasks
-with `when: always` that depend, directly or indirectly, on a task that had started. These run normally until the leader
-finds that their grace period has expired.
+A task that is not running ends at once. For a running task, its agent is asked to stop the attempt. A task that
+contains other tasks is "split" once it has started them, and ends when they do. There are two kinds: a matrix contains
+its jobs, and a "call" contains its "members", the tasks of another pipeline. A call with a matrix has one "item" for
+each combination.
 
-A "call" is a task that adds another pipeline's tasks to the run. A call with a matrix has one "item" for each
-combination. A call or a matrix is "split" once it has started these tasks or its jobs, and it finishes when they do.
-The tasks that a call has added are its "members".
+Cleanup work continues until a deadline, unless the cancellation is "final":
 
-A "final" cancellation (`is_final`) allows no cleanup work. `settle` updates a run and its pending tasks after some of
-its tasks have changed. The "command version" is the version of the Raft commands that all masters understand. A rule
-applies only from the version that introduced it, so that all masters compute the same state.
+- A task's cleanup work is its steps with `when: always`, which the agent still runs.
+- A run's cleanup work is its tasks with `when: always` that depend, directly or indirectly, on a task that had started.
 
-These functions cancel a run:
-
-- `cancel` applies a user's request, with `cancel_now`.
-- `cancel_now` cancels all tasks. Despite its name, it allows cleanup work unless it is final.
-- `cancel_outdated` is for automatic cancellations, and spares deployments. `cancel_overdue` uses it after a timeout.
+Some rules apply only from a "command version", the version of the Raft commands that all masters understand, so that
+all masters compute the same state. `settle` updates a run and its pending tasks after some of its tasks have changed.
 """
 
 from __future__ import annotations
@@ -72,6 +67,29 @@ class _GraphTask(NamedTuple):
     position: int
 
 
+class _Cancellation(NamedTuple):
+    """What one cancellation records for each task that it affects."""
+
+    run_id: str
+    stored_reason: str
+    cleanup_until: int | None  # None at command version 1, which has no cleanup work
+
+    def mark_task(self, tx: Transaction, position: int) -> None:
+        """Store the reason and the deadline in a task's row."""
+        task = {"run_id": self.run_id, "position": position}
+        tx.db.execute(_CANCEL_TASK, task | {"reason": self.stored_reason, "until": self.cleanup_until})
+
+    def limit_cleanup(self, tx: Transaction, position: int) -> None:
+        """Give a cleanup task its deadline, without cancelling it."""
+        tx.db.execute(_LIMIT_CLEANUP, {"run_id": self.run_id, "position": position, "until": self.cleanup_until})
+
+    def stop_attempt(self, attempt_id: str, agent_id: str) -> CancelAttempt:
+        """Return the effect that asks an agent to stop a running attempt."""
+        return CancelAttempt(
+            attempt_id=attempt_id, agent_id=agent_id, reason=self.stored_reason, cleanup_until=self.cleanup_until
+        )
+
+
 # Selects the unfinished tasks of a run. `legs_max` is set only for a matrix or a call. `late_state` tracks what is
 # decided about a task during the run, and becomes 'known' when such a task is split.
 _OPEN_TASKS = """
@@ -100,8 +118,10 @@ SELECT call.position, call.name, call.fails_fast = 1 AND call.state = 'pending'
 FROM task JOIN task AS call ON call.run_id = task.run_id AND call.position = task.call_of
 WHERE task.run_id = ? AND task.position = ? AND task.may_fail IS NOT 1
 """
-# Gives a cleanup task its deadline, without cancelling it.
 _LIMIT_CLEANUP = "UPDATE task SET cleanup_until = :until WHERE run_id = :run_id AND position = :position"
+
+
+# --- whole runs --------------------------------------------------------------------------------------------------
 
 
 def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
@@ -116,7 +136,7 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
     state, cancel_reason = row
     if State(state).is_terminal or (cancel_reason is not None and not command.is_final):
         return {"state": state, "is_new": False}
-    cancel_now(tx, command.run_id, _requested(command), owner=command.owner, is_final=command.is_final)
+    cancel_now(tx, command.run_id, _reason_of_request(command), owner=command.owner, is_final=command.is_final)
     return {"state": State.RUNNING, "is_new": True}
 
 
@@ -131,8 +151,8 @@ def cancel_outdated(tx: Transaction, run_id: str, reason: Reason | str) -> None:
     """
     if spared := deployments.uninterruptible_tasks(tx, run_id):
         if command_version(tx.db) >= versions.TEST_WAITS_SINCE:
-            cleaning = _cleanup_tasks(tx, run_id, spared)
-            spared |= {task.position for task in _open_tasks(tx, run_id) if task.name in cleaning}
+            cleanup_names = _cleanup_tasks(tx, run_id, spared)
+            spared |= {task.position for task in _open_tasks(tx, run_id) if task.name in cleanup_names}
         _cancel_tasks(tx, run_id, reason, spared, is_final=False)
     else:
         cancel_now(tx, run_id, reason)
@@ -152,7 +172,10 @@ def cancel_overdue(tx: Transaction, run_id: str, reason: Reason) -> None:
 def cancel_now(
     tx: Transaction, run_id: str, reason: Reason | str, *, owner: str | None = None, is_final: bool = False
 ) -> None:
-    """Cancel a run that the caller knows to be unfinished. `owner` is None if the cluster itself cancels it."""
+    """Cancel all tasks of a run that the caller knows to be unfinished. Cleanup work continues unless `is_final`.
+
+    `owner` is None if the cluster itself cancels the run.
+    """
     stored = stored_reason(tx, reason)
     tx.db.execute("UPDATE run SET cancel_reason = COALESCE(cancel_reason, ?) WHERE id = ?", (stored, run_id))
     final_field = {"is_final": True} if is_final else {}  # the event omits the field if it is false
@@ -160,36 +183,7 @@ def cancel_now(
     _cancel_tasks(tx, run_id, reason, spared=(), is_final=is_final)
 
 
-def _cancel_tasks(
-    tx: Transaction, run_id: str, reason: Reason | str, spared: Container[int], *, is_final: bool
-) -> None:
-    """Cancel a run's unfinished tasks, except at the positions in `spared`. Cleanup tasks only get a deadline."""
-    until = _cleanup_until(tx, run_id, is_final=is_final)  # None at command version 1, which has no cleanup work
-    stored = stored_reason(tx, reason)
-    allows_cleanup = until is not None and not is_final
-    cleaning = _cleanup_tasks(tx, run_id, spared) if allows_cleanup else frozenset()
-    running: list[CancelAttempt] = []
-    for position, name, state, attempt_id, agent_id, _leg_of, is_split in _open_tasks(tx, run_id):
-        about = {"run_id": run_id, "position": position, "reason": stored, "until": until}
-        if position in spared:
-            continue
-        if name in cleaning:
-            tx.db.execute(_LIMIT_CLEANUP, about)
-        elif is_split:
-            pass  # a matrix or a call finishes when its jobs or tasks do
-        elif state != State.RUNNING:
-            end_task(tx, TaskKey(run_id, position, name), State(state), State.CANCELLED, reason)
-        else:
-            if until is not None:
-                tx.db.execute(_CANCEL_TASK, about)
-            running.append(CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=stored, cleanup_until=until))
-    running.sort(key=lambda effect: effect.attempt_id)
-    tx.effects += running
-    settle(tx, run_id)
-
-
-def _open_tasks(tx: Transaction, run_id: str) -> list[_OpenTask]:
-    return [_OpenTask(*row) for row in tx.db.execute(_OPEN_TASKS, (run_id,))]
+# --- some tasks of a run -----------------------------------------------------------------------------------------
 
 
 def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
@@ -214,11 +208,12 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     if state.is_terminal or (is_cancelling and not command.is_final):
         return {"state": state, "is_new": False}
     until = _cleanup_until(tx, command.run_id, command.task, is_final=command.is_final)
-    reason = _requested(command)
-    stored = stored_reason(tx, reason)
-    about = {"run_id": command.run_id, "position": position, "reason": stored, "until": until}
-    tx.db.execute(_CANCEL_TASK, about)
-    tx.record(command.run_id, "task_cancelling", task=command.task, reason=stored, owner=command.owner)
+    reason = _reason_of_request(command)
+    cancellation = _Cancellation(command.run_id, stored_reason(tx, reason), until)
+    cancellation.mark_task(tx, position)
+    tx.record(
+        command.run_id, "task_cancelling", task=command.task, reason=cancellation.stored_reason, owner=command.owner
+    )
     members = calls.positions_within(tx, key) if is_split else None  # empty for a matrix, whose jobs are no members
     if members:  # a call
         cancel_some(tx, command.run_id, members, reason, is_final=command.is_final)
@@ -227,7 +222,7 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
         settle(tx, command.run_id)
     elif state is State.RUNNING:
         (agent_id,) = tx.db.execute("SELECT agent_id FROM attempt WHERE id = ?", (attempt_id,)).fetchone()
-        tx.effects.append(CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=stored, cleanup_until=until))
+        tx.effects.append(cancellation.stop_attempt(attempt_id, agent_id))
     else:
         end_task(tx, key, state, State.CANCELLED, reason)
         settle(tx, command.run_id)
@@ -277,20 +272,52 @@ def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: Reason | str, *
     The caller must then call `settle`, which updates the run and its pending tasks.
     """
     until = _cleanup_until(tx, matrix.run_id, matrix.name, is_final=is_final)
-    stored = stored_reason(tx, reason)
-    for position, name, state, attempt_id, agent_id, leg_of, _is_split in _open_tasks(tx, matrix.run_id):
-        if leg_of != matrix.position:
+    cancellation = _Cancellation(matrix.run_id, stored_reason(tx, reason), until)
+    for job in _open_tasks(tx, matrix.run_id):
+        if job.leg_of != matrix.position:
             continue
-        about = {"run_id": matrix.run_id, "position": position, "reason": stored, "until": until}
-        tx.db.execute(_CANCEL_TASK, about)
-        if state == State.RUNNING:
-            effect = CancelAttempt(attempt_id=attempt_id, agent_id=agent_id, reason=stored, cleanup_until=until)
-            tx.effects.append(effect)
+        cancellation.mark_task(tx, job.position)
+        if job.state == State.RUNNING:
+            tx.effects.append(cancellation.stop_attempt(job.attempt_id, job.agent_id))
         else:
-            end_task(tx, TaskKey(matrix.run_id, position, name), State(state), State.CANCELLED, reason)
+            end_task(tx, TaskKey(matrix.run_id, job.position, job.name), State(job.state), State.CANCELLED, reason)
 
 
-def _requested(command: c.CancelRun | c.CancelTask) -> Reason | str:
+# --- helpers -----------------------------------------------------------------------------------------------------
+
+
+def _cancel_tasks(
+    tx: Transaction, run_id: str, reason: Reason | str, spared: Container[int], *, is_final: bool
+) -> None:
+    """Cancel a run's unfinished tasks, except at the positions in `spared`. Cleanup tasks only get a deadline."""
+    until = _cleanup_until(tx, run_id, is_final=is_final)
+    cancellation = _Cancellation(run_id, stored_reason(tx, reason), until)
+    allows_cleanup = until is not None and not is_final
+    cleanup_names = _cleanup_tasks(tx, run_id, spared) if allows_cleanup else frozenset()
+    stops: list[CancelAttempt] = []
+    for task in _open_tasks(tx, run_id):
+        if task.position in spared:
+            continue
+        if task.name in cleanup_names:
+            cancellation.limit_cleanup(tx, task.position)
+        elif task.is_split:
+            pass  # a matrix or a call finishes when its jobs or members do
+        elif task.state != State.RUNNING:
+            end_task(tx, TaskKey(run_id, task.position, task.name), State(task.state), State.CANCELLED, reason)
+        else:
+            if until is not None:
+                cancellation.mark_task(tx, task.position)
+            stops.append(cancellation.stop_attempt(task.attempt_id, task.agent_id))
+    stops.sort(key=lambda effect: effect.attempt_id)
+    tx.effects += stops
+    settle(tx, run_id)
+
+
+def _open_tasks(tx: Transaction, run_id: str) -> list[_OpenTask]:
+    return [_OpenTask(*row) for row in tx.db.execute(_OPEN_TASKS, (run_id,))]
+
+
+def _reason_of_request(command: c.CancelRun | c.CancelTask) -> Reason | str:
     if not command.reason:
         return ""
     return ReasonCode.CANCELLED.of(by=command.owner, message=command.reason)
@@ -334,7 +361,7 @@ def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> froz
     started |= {call for name in started for call in calls_around(name, callers)}
     # A called pipeline cleans up only after its own tasks, as it would if it ran alone. So keep only the dependencies
     # between tasks of the same call.
-    for name, own in needs.items():
-        needs[name] = [one for one in own if callers.get(one) == callers.get(name)]
-    cleaning = always & dependents_of(started, needs)
-    return frozenset(cleaning | tasks_within(cleaning, callers))
+    for name, all_needs in needs.items():
+        needs[name] = [need for need in all_needs if callers.get(need) == callers.get(name)]
+    cleanup_names = always & dependents_of(started, needs)
+    return frozenset(cleanup_names | tasks_within(cleanup_names, callers))

@@ -1,16 +1,13 @@
 """Fetches the files of a checkout from a Git server, using the agent's cached repositories (mirrors).
 
-The masters issue the Git credentials for each attempt. In the `CheckoutAccess` that they grant, `stranger` identifies
-the external contributor of an untrusted run, and is empty for a trusted run.
+A checkout consists of "parts": the run's repository and its submodules. For each part in turn, the agent:
 
-Checkouts that run at the same time share the Git server's answers. `answers.fetch` sends a request, such as for the
-list of tags, unless this checkout or a concurrent one already provides the answer.
+1. gets credentials from the masters (a `CheckoutAccess`), and locks the part's mirror;
+2. fetches the commit and the tags into the mirror;
+3. updates the mirror's `LastCheckout`, a copy on disk of its previous checkout, by writing only what has changed;
+4. adds that copy's files and `.git` data to the new checkout, and queues the submodules.
 
-`mirrors.held` locks a mirror for one checkout. `mirror.history` fetches commits from the server. `mirror.known` returns
-the same history from the cache alone, or None if a commit is missing.
-
-Each mirror has a `LastCheckout`: a copy on disk of the files and the `.git` data of its previous checkout. `move_to`
-updates that copy by writing only what has changed, and `add_to` then adds its files to the new checkout.
+`access.stranger` identifies the external contributor of an untrusted run, and is empty for a trusted run.
 """
 
 from __future__ import annotations
@@ -84,20 +81,20 @@ class _Part(Frozen):
         return bool(self.url)
 
 
-class _Collection(Mutable, kw_only=False):
+class _CheckoutState(Mutable, kw_only=False):
     """Tracks the repositories and files of one checkout while they are being fetched from Git servers.
 
     In an untrusted run, such as the run for a fork's pull request, submodules may only come from the servers in
-    `allowed`.
+    `allowed_urls`.
     """
 
     checkout: Checkout
     files: CheckoutFiles
     parts: list[_Part]
-    answers: CheckoutAnswers
+    answers: CheckoutAnswers  # `answers.fetch` sends a request unless this checkout or a concurrent one already has
     connections: aiohttp.BaseConnector | None
-    url: str = ""  # of the run's own repository
-    allowed: list[str] = field(default_factory=list)
+    main_url: str = ""  # of the run's own repository
+    allowed_urls: list[str] = field(default_factory=list)
     patterns: tuple[str, ...] = ("**",)  # `reuse.paths`: submodules without a match are not fetched
     with_history: bool = True  # a task with `reuse` gets no `.git`
 
@@ -135,35 +132,188 @@ class ServerSource:
             default_branch=git.default_branch,
         )
         with self._answers.joined() as answers:  # from now on, other checkouts' answers reach this one too
-            work = _Collection(checkout, files, [top], answers, self._mirrors.connections)
+            state = _CheckoutState(checkout, files, [top], answers, self._mirrors.connections)
             if assign.task.reuse is not None:
-                work.patterns = assign.task.reuse.paths
-                work.with_history = False
-            for part in work.parts:  # submodules are appended during the loop
-                await self._collect_part(assign, work, part)
+                state.patterns = assign.task.reuse.paths
+                state.with_history = False
+            for part in state.parts:  # submodules are appended during the loop
+                await self._collect_part(assign, state, part)
 
-    async def _collect_part(self, assign: Assign, work: _Collection, part: _Part) -> None:
+    async def _collect_part(self, assign: Assign, state: _CheckoutState, part: _Part) -> None:
         """Fetch one repository and add it to the checkout. After a redirect, start again with the new URL."""
-        url = part.redirects[-1] if part.redirects else part.url
-        access = await self._fetch_access(assign, url)
-        work.url = work.url or access.remote.url  # the first part is the run's own repository
-        try:
+        while True:
+            url = part.redirects[-1] if part.redirects else part.url
+            access = await self._fetch_access(assign, url)
+            state.main_url = state.main_url or access.remote.url  # the first part is the run's own repository
             try:
-                async with (
-                    running(_prefetch_tag_list(work, part, access)),  # in the background, until the block ends
-                    self._mirrors.held(access, is_submodule=part.is_submodule) as mirror,
-                ):
-                    return await _add(work, part, mirror, access)
-            except RedirectError as redirect:  # if the redirect is not allowed, the outer handler gets the error
-                part = _redirected(work, part, access, redirect)
-        except (ExecutionError, PistageError) as error:
-            failure = _failure_of(error, part, access)
-            is_outage = await _is_outage(error, access.remote, part.commit, work.url)
-            raise (ProviderOutageError(failure.reason) if is_outage else failure) from None
-        return await self._collect_part(assign, work, part)  # reached only after an allowed redirect
+                redirected_part = await self._try_part(state, part, access)
+            except (ExecutionError, PistageError) as error:
+                failure = _failure_of(error, part, access)
+                is_outage = await _is_outage(error, access.remote, part.commit, state.main_url)
+                raise (ProviderOutageError(failure.reason) if is_outage else failure) from None
+            if redirected_part is None:
+                return
+            part = redirected_part
+
+    async def _try_part(self, state: _CheckoutState, part: _Part, access: CheckoutAccess) -> _Part | None:
+        """Add one repository to the checkout and return None, or return `part` with the URL of an allowed redirect."""
+        try:
+            async with (
+                running(_prefetch_tag_list(state, part, access)),  # in the background, until the block ends
+                self._mirrors.held(access, is_submodule=part.is_submodule) as mirror,
+            ):
+                await _PartFetcher(state, part, access, mirror).add_to_checkout()
+        except RedirectError as redirect:
+            return _redirected(state, part, access, redirect)
+        return None
 
 
-def _redirected(work: _Collection, part: _Part, access: CheckoutAccess, redirect: RedirectError) -> _Part:
+class _PartFetcher(Frozen, kw_only=False):
+    """Fetches one repository into its mirror, which the caller has locked, and adds it to the checkout."""
+
+    state: _CheckoutState
+    part: _Part
+    access: CheckoutAccess
+    mirror: Mirror
+
+    async def add_to_checkout(self) -> None:
+        """Add the repository's files and `.git`, and queue its submodules. Replace a corrupt mirror."""
+        mirror_existed = self.mirror.repository.exists()
+        try:
+            history, refs, entries = await self._update_mirror()
+        except GitError:
+            if not (mirror_existed and await self.mirror.is_damaged()):
+                raise
+            log.warning("mirror=%s is corrupt; fetching it again", self.mirror.directory)
+            await self.mirror.empty()
+            history, refs, entries = await self._update_mirror()
+        last = LastCheckout(self.mirror)
+        lfs: Mapping[str, Path] = {}
+        if self.state.checkout.has_lfs:
+            lfs = await last.lfs_objects(self.access.remote, self.part.commit, self.state.files)
+        await run_in_thread(last.add_to, self.state.files, entries, self.part.prefix, lfs)
+        urls = await self._queue_submodules(entries) if self.state.checkout.has_submodules else {}
+        if not self.state.with_history:
+            return
+        place = CheckoutRepository(
+            prefix=self.part.prefix,
+            url=self.part.url or self.access.remote.url,
+            branch=self.part.branch,
+            tag=self.part.tag,
+            default_branch=self.part.default_branch or refs.default_branch,
+        )
+        await run_in_thread(add_history, self.state.files, history, last.history, place, urls)
+        await run_in_thread(self.state.files.add_lfs_objects, self.part.prefix, lfs)
+
+    async def _update_mirror(self) -> tuple[History, NamedRefs, list[TreeEntry]]:
+        """Bring the mirror and its `LastCheckout` to the commit of `part`. Return its history, refs and files."""
+        history = await self._fetch_history()
+        refs = await self._fetch_refs() if self.state.needs_refs(self.part) else NamedRefs.of(b"")  # no refs
+        try:  # add the refs that point into the history, and download any annotated tags that the mirror lacks
+            history = await self.mirror.with_refs(self.access.remote, history, refs)
+        except TransferError:  # a tag may have changed since it was listed
+            if (newer := await self._fetch_changed_refs(refs)) is None:
+                raise
+            refs = newer
+            history = await self.mirror.with_refs(self.access.remote, history, refs)
+        # A submodule gets a local copy of its default branch. For the main repository, `refs.default_branch` is "",
+        # so there is no `tip`.
+        if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):
+            history = replace(history, refs={**history.refs, BRANCHES + refs.default_branch: tip})
+        listed = await self.mirror.git("ls-tree", "-r", "-t", "-l", "-z", self.part.commit)
+        entries = await run_in_thread(listing.tree_entries, listed)
+        total_bytes = sum(entry.size for entry in entries)
+        self.state.files.refuse_unless_room(len(entries), total_bytes)  # before anything is written
+        await LastCheckout(self.mirror).move_to(history, entries, with_history=self.state.with_history)
+        return history, refs, entries
+
+    async def _fetch_history(self) -> History:
+        """Fetch the commits that the checkout needs into the mirror, and return a description of that history.
+
+        If the server is unreachable, a shallow checkout uses the commits that are already cached, provided that none
+        is missing. The depth of the whole checkout decides that, so it also applies to a submodule with full history.
+        """
+        fetch = partial(
+            self.mirror.history, self.access.remote, self.part.commit, self.part.depth, self.part.pull_request
+        )
+        try:
+            if self.part.depth == _FULL_HISTORY:  # concurrent checkouts share one fetch of the full history
+                shared = await self.state.answers.fetch(
+                    GitQuestion.FULL_HISTORY, self.access, fetch, is_submodule=self.part.is_submodule
+                )
+                # The shared fetch may have been for another commit, and the mirror may have been emptied since.
+                cached = await self.mirror.known(self.part.commit, _FULL_HISTORY)
+                if cached is not None and cached.refs == shared.refs:
+                    return cached
+            return await fetch()
+        except UnreachableError as error:
+            may_use_cache = self.state.checkout.depth != _FULL_HISTORY and not isinstance(error, RedirectError)
+            if may_use_cache:
+                cached = await self.mirror.known(self.part.commit, self.part.depth)
+                if cached is not None:
+                    return cached
+            raise
+
+    async def _fetch_refs(self) -> NamedRefs:
+        """Fetch the list of tags from the Git server.
+
+        If the server is unreachable, return the list that the previous fetch has cached. Raise UnreachableError instead
+        if the run is for a tag that the cached list lacks.
+        """
+        if (listed := await _fetch_tag_list(self.state, self.part, self.access)) is not None:
+            return await self.mirror.keep_refs(listed)  # parses the list, and saves it for `last_refs`
+        ask_git = partial(self.mirror.fetch_refs, self.access.remote, with_default_branch=self.part.is_submodule)
+        try:
+            return await self.state.answers.fetch(
+                GitQuestion.TAGS_BY_GIT, self.access, ask_git, is_submodule=self.part.is_submodule
+            )
+        except UnreachableError as error:
+            cached = await run_in_thread(self.mirror.last_refs)
+            if self.part.tag and TAGS + self.part.tag not in cached.objects:
+                raise
+            problem = _masked(error.message, self.access.remote)
+            self.state.files.remarks.append(f"the checkout may lack new tags: {problem}")
+            return cached
+
+    async def _fetch_changed_refs(self, refs: NamedRefs) -> NamedRefs | None:
+        """List the tags again, and return None if they are still `refs` or the server does not answer.
+
+        `refs` may have been listed while the checkout was still waiting for the mirror. If somebody has moved a tag
+        since then, the server may refuse to send the tag's old target.
+        """
+        try:
+            newer = await self.mirror.fetch_refs(self.access.remote, with_default_branch=self.part.is_submodule)
+        except UnreachableError:
+            return None
+        return None if newer == refs else newer
+
+    async def _queue_submodules(self, entries: Sequence[TreeEntry]) -> dict[str, str]:
+        """Queue the submodules as further parts of the checkout, and return the URL of each by its name."""
+        commits = _commits_of_needed_submodules(self.state, self.part, entries)
+        if not commits:
+            return {}
+        parent = self.part.url or self.access.remote.url
+        forge = self.access.forge_url  # the provider's home page, for converting SSH URLs to HTTP
+        if self.access.stranger and not self.part.is_submodule:
+            # The contributor controls this commit's `.gitmodules`, so only the default branch's counts.
+            trusted_submodules = await self.mirror.submodules_of_default_branch(self.access.remote)
+            trusted_urls = (submodule_url(submodule.url, parent, forge) for submodule in trusted_submodules)
+            self.state.allowed_urls = [parent, *filter(None, trusted_urls)]
+        urls = {}
+        for submodule in await self.mirror.submodules(self.part.commit):
+            if (commit := commits.pop(submodule.path, None)) is not None:
+                url = _url_of(submodule, parent, forge, self.state.allowed_urls if self.access.stranger else None)
+                urls[submodule.name] = url
+                depth = self.state.checkout.depth if submodule.is_shallow else _FULL_HISTORY
+                prefix = f"{self.part.prefix}{submodule.path}/"
+                self.state.parts.append(_Part(commit=commit, depth=depth, prefix=prefix, url=url))
+        submodule_count = len(self.state.parts) - 1  # the first part is the main repository
+        if submodule_count > SUBMODULES_MAX:
+            raise refusal(f"it has more than {SUBMODULES_MAX} submodules")
+        return urls
+
+
+def _redirected(state: _CheckoutState, part: _Part, access: CheckoutAccess, redirect: RedirectError) -> _Part:
     """Follow an HTTP redirect from a submodule's Git server: return `part` updated with the new URL.
 
     `part` describes the repository being fetched. Raises an error if the new URL would not be allowed in `.gitmodules`,
@@ -173,171 +323,33 @@ def _redirected(work: _Collection, part: _Part, access: CheckoutAccess, redirect
         raise redirect
     if (url := redirected_url(access.remote.url, redirect.location)) is None:
         raise redirect
-    if access.stranger and not any(is_same_server(url, one) for one in work.allowed):
+    if access.stranger and not any(is_same_server(url, one) for one in state.allowed_urls):
         raise refusal("it redirects to a server that the default branch does not name, and this run is untrusted")
     return replace(part, redirects=(*part.redirects, url))
 
 
-async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess) -> None:
-    """Add one repository's files and `.git` to the checkout, and queue its submodules. Replace a corrupt mirror."""
-    was_there = mirror.repository.exists()
-    try:
-        history, refs, entries = await _check_out(work, part, mirror, access)
-    except GitError:
-        if not (was_there and await mirror.is_damaged()):
-            raise
-        log.warning("mirror=%s is corrupt; fetching it again", mirror.directory)
-        await mirror.empty()
-        history, refs, entries = await _check_out(work, part, mirror, access)
-    last = LastCheckout(mirror)
-    lfs: Mapping[str, Path] = {}
-    if work.checkout.has_lfs:
-        lfs = await last.lfs_objects(access.remote, part.commit, work.files)
-    await run_in_thread(last.add_to, work.files, entries, part.prefix, lfs)
-    urls = await _follow_submodules(work, part, mirror, access, entries) if work.checkout.has_submodules else {}
-    if not work.with_history:
-        return
-    place = CheckoutRepository(
-        prefix=part.prefix,
-        url=part.url or access.remote.url,
-        branch=part.branch,
-        tag=part.tag,
-        default_branch=part.default_branch or refs.default_branch,
-    )
-    await run_in_thread(add_history, work.files, history, last.history, place, urls)
-    await run_in_thread(work.files.add_lfs_objects, part.prefix, lfs)
-
-
-async def _check_out(
-    work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess
-) -> tuple[History, NamedRefs, list[TreeEntry]]:
-    """Bring the mirror and its `LastCheckout` to the commit of `part`. Return its history, refs and files."""
-    history = await _fetch_history(work, part, mirror, access)
-    refs = await _fetch_refs(work, part, mirror, access) if work.needs_refs(part) else NamedRefs.of(b"")  # no refs
-    try:  # add the refs that point into the history, and download any annotated tags that the mirror lacks
-        history = await mirror.with_refs(access.remote, history, refs)
-    except TransferError:  # a tag may have changed since it was listed
-        if (newer := await _fetch_changed_refs(part, mirror, access, refs)) is None:
-            raise
-        refs = newer
-        history = await mirror.with_refs(access.remote, history, refs)
-    # A submodule gets a local copy of its default branch. For the main repository, `refs.default_branch` is "", so
-    # there is no `tip`.
-    if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):
-        history = replace(history, refs={**history.refs, BRANCHES + refs.default_branch: tip})
-    listed = await mirror.git("ls-tree", "-r", "-t", "-l", "-z", part.commit)
-    entries = await run_in_thread(listing.tree_entries, listed)
-    work.files.refuse_unless_room(len(entries), sum(entry.size for entry in entries))  # before anything is written
-    await LastCheckout(mirror).move_to(history, entries, with_history=work.with_history)
-    return history, refs, entries
-
-
-async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess) -> History:
-    """Fetch the commits that a checkout needs from the Git server into the agent's cached repository.
-
-    Return a description of that history. If the server is unreachable, a shallow checkout uses the commits that are
-    already cached, provided that none is missing. The depth of the whole checkout decides that, not that of `part`, so
-    it also applies to a submodule with full history.
-    """
-    fetch = partial(mirror.history, access.remote, part.commit, part.depth, part.pull_request)
-    try:
-        if part.depth == _FULL_HISTORY:  # concurrent checkouts share one fetch of the full history
-            shared = await work.answers.fetch(GitQuestion.FULL_HISTORY, access, fetch, is_submodule=part.is_submodule)
-            # The shared fetch may have been for another commit, and the mirror may have been emptied since.
-            known = await mirror.known(part.commit, _FULL_HISTORY)
-            if known is not None and known.refs == shared.refs:
-                return known
-        return await fetch()
-    except UnreachableError as error:
-        may_use_cache = work.checkout.depth != _FULL_HISTORY and not isinstance(error, RedirectError)
-        if may_use_cache:
-            known = await mirror.known(part.commit, part.depth)
-            if known is not None:
-                return known
-        raise
-
-
-async def _prefetch_tag_list(work: _Collection, part: _Part, access: CheckoutAccess) -> None:
+async def _prefetch_tag_list(state: _CheckoutState, part: _Part, access: CheckoutAccess) -> None:
     """Request the list of tags while the checkout waits for its mirror and fetches its commit.
 
-    The answer stays in `work.answers`, where `_fetch_refs` finds it.
+    The answer stays in `state.answers`, where `_fetch_refs` finds it.
     """
-    if work.needs_refs(part):
-        await _fetch_tag_list(work, part, access)
+    if state.needs_refs(part):
+        await _fetch_tag_list(state, part, access)
 
 
-async def _fetch_tag_list(work: _Collection, part: _Part, access: CheckoutAccess) -> bytes | None:
+async def _fetch_tag_list(state: _CheckoutState, part: _Part, access: CheckoutAccess) -> bytes | None:
     """Request the list of tags without running Git. None means that the caller has to ask Git instead."""
     is_submodule = part.is_submodule
-    ask = partial(fetch_tag_list, access.remote, part.commit, with_default_branch=is_submodule, pool=work.connections)
-    return await work.answers.fetch(GitQuestion.TAG_LIST, access, ask, is_submodule=is_submodule)
+    ask = partial(fetch_tag_list, access.remote, part.commit, with_default_branch=is_submodule, pool=state.connections)
+    return await state.answers.fetch(GitQuestion.TAG_LIST, access, ask, is_submodule=is_submodule)
 
 
-async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess) -> NamedRefs:
-    """Fetch the list of tags from the Git server, for a checkout.
-
-    If the server is unreachable, return the list that was cached by the previous fetch. Raise UnreachableError instead
-    if the run is for a tag that the cached list lacks.
-    """
-    if (listed := await _fetch_tag_list(work, part, access)) is not None:
-        return await mirror.keep_refs(listed)  # parses the list, and saves it for `last_refs`
-    ask_git = partial(mirror.fetch_refs, access.remote, with_default_branch=part.is_submodule)
-    try:
-        return await work.answers.fetch(GitQuestion.TAGS_BY_GIT, access, ask_git, is_submodule=part.is_submodule)
-    except UnreachableError as error:
-        known = await run_in_thread(mirror.last_refs)
-        if part.tag and TAGS + part.tag not in known.objects:
-            raise
-        work.files.remarks.append(f"the checkout may lack new tags: {_masked(error.message, access.remote)}")
-        return known
-
-
-async def _fetch_changed_refs(part: _Part, mirror: Mirror, access: CheckoutAccess, refs: NamedRefs) -> NamedRefs | None:
-    """List the tags again, and return None if they are still `refs` or the server does not answer.
-
-    `refs` may have been listed while the checkout was still waiting for the mirror. If somebody has moved a tag since
-    then, the server may refuse to send the tag's old target.
-    """
-    try:
-        newer = await mirror.fetch_refs(access.remote, with_default_branch=part.is_submodule)
-    except UnreachableError:
-        return None
-    return None if newer == refs else newer
-
-
-async def _follow_submodules(
-    work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess, entries: Sequence[TreeEntry]
-) -> dict[str, str]:
-    """Queue the submodules of the repository `part`, so that the checkout fetches them too.
-
-    Return a map from each submodule's name to its URL.
-    """
-    commits = _commits_of_needed_submodules(work, part, entries)
-    if not commits:
-        return {}
-    parent = part.url or access.remote.url
-    forge = access.forge_url  # the provider's home page, for converting SSH URLs to HTTP
-    if access.stranger and not part.is_submodule:
-        # The contributor controls this commit's `.gitmodules`, so only the default branch's decides what is allowed.
-        named = await mirror.submodules_of_default_branch(access.remote)
-        work.allowed = [parent, *filter(None, (submodule_url(one.url, parent, forge) for one in named))]
-    urls = {}
-    for submodule in await mirror.submodules(part.commit):
-        if (commit := commits.pop(submodule.path, None)) is not None:
-            url = _url_of(submodule, parent, forge, work.allowed if access.stranger else None)
-            urls[submodule.name] = url
-            depth = work.checkout.depth if submodule.is_shallow else _FULL_HISTORY
-            work.parts.append(_Part(commit=commit, depth=depth, prefix=f"{part.prefix}{submodule.path}/", url=url))
-    submodule_count = len(work.parts) - 1  # the first part is the main repository
-    if submodule_count > SUBMODULES_MAX:
-        raise refusal(f"it has more than {SUBMODULES_MAX} submodules")
-    return urls
-
-
-def _commits_of_needed_submodules(work: _Collection, part: _Part, entries: Sequence[TreeEntry]) -> dict[str, str]:
-    """Map each submodule's path to its commit id. Leave out submodules in which `work.patterns` can match nothing."""
+def _commits_of_needed_submodules(state: _CheckoutState, part: _Part, entries: Sequence[TreeEntry]) -> dict[str, str]:
+    """Map each submodule's path to its commit id. Leave out submodules in which `state.patterns` match nothing."""
     commits = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}  # `name` is an object id
-    return {path: commit for path, commit in commits.items() if reached_submodules(work.patterns, [part.prefix + path])}
+    return {
+        path: commit for path, commit in commits.items() if reached_submodules(state.patterns, [part.prefix + path])
+    }
 
 
 def _url_of(submodule: Submodule, parent: str, forge: str, allowed: Sequence[str] | None) -> str:
@@ -350,7 +362,7 @@ def _url_of(submodule: Submodule, parent: str, forge: str, allowed: Sequence[str
     return url
 
 
-async def _is_outage(error: ExecutionError | PistageError, remote: GitRemote, commit: str, own_url: str) -> bool:
+async def _is_outage(error: ExecutionError | PistageError, remote: GitRemote, commit: str, main_url: str) -> bool:
     """Return whether a failed request to a Git server may succeed later, judging by the server's answer to a probe."""
     if isinstance(error, RedirectError) or not isinstance(error, UnreachableError | TransferError):
         return False
@@ -358,8 +370,8 @@ async def _is_outage(error: ExecutionError | PistageError, remote: GitRemote, co
     if answer is GitAnswer.SERVES:  # an overloaded server may list refs, but send no files
         answer = await probe_git(remote, commit=commit)
     if answer is GitAnswer.UNKNOWN_HOST:
-        # The host of the run's own repository, at `own_url`, does exist. Any other may be a mistake in .gitmodules.
-        return is_same_server(remote.url, own_url)
+        # The host of the run's own repository, at `main_url`, does exist. Any other may be a mistake in .gitmodules.
+        return is_same_server(remote.url, main_url)
     # A failed transfer alone is no outage: it may fail every time, for example because of a corrupt pack.
     return answer is GitAnswer.OUTAGE
 

@@ -34,7 +34,7 @@ from pistage.value import replace
 from pistage.wire.git import GitRemote
 
 _WAIT_S: Final = 30.0  # time limit outside a poll, where a client or other triggers are kept waiting
-_NOT_THE_SAME: Final = {
+_REASON_OF_STANDING: Final = {
     RepositoryStanding.REPLACED: "another repository has taken its address",
     RepositoryStanding.TRANSFERRED: "it has another owner at its Git provider",
 }
@@ -50,11 +50,11 @@ class CallResolver:
     """Fetches the called commits for one submission. It lists the refs of each repository once."""
 
     def __init__(self, parts: PollContext, project: str, submission: Submission) -> None:
-        self._parts = parts
+        self._context = parts
         self._project = project
         self._submission = submission
         self._git = None if submission.commit is None else submission.commit.git
-        self._listed: dict[str, Advertisement] = {}
+        self._advertisements: dict[str, Advertisement] = {}  # the refs of each repository, by its name
 
     async def __call__(self, name: str, ref: str) -> CalledCommit | str:
         """Return the commit of a ref of the repository `name`, or the reason for a refusal.
@@ -63,7 +63,7 @@ class CallResolver:
         `unavailable`, so that they try again. For other triggers, such as schedules, an outage is a refusal. Those
         triggers share one loop, so retrying would delay all the other pipelines.
         """
-        if self._parts.replica.command_version < versions.CALLS_SINCE:
+        if self._context.replica.command_version < versions.CALLS_SINCE:
             return "some masters do not support `call` yet; upgrade them first"
         is_from_client = not self._submission.is_stored
         is_of_poll = self._may_hold_up_poll()
@@ -87,39 +87,55 @@ class CallResolver:
 
     async def _fetch(self, lister: HeadLister, name: str, ref: str) -> CalledCommit | str:
         """Check that the run may call the repository `name`, and fetch `ref`. A string is the reason for a refusal."""
-        parts = self._parts
+        context = self._context
         git = self._git
-        async with parts.replica.reader.snapshot() as snapshot:
+        async with context.replica.reader.snapshot() as snapshot:
             project = (await project_queries.settings_of(snapshot, [self._project]))[self._project]
             called = await repository_queries.named(snapshot, self._project, name)
             caller = None if git is None else await repository_queries.named(snapshot, self._project, git.repository)
             is_stopped = caller is not None and await _has_stopped_for(snapshot, caller, name)
+
         is_private = called is None or not await self._is_public(lister, called)
-        # `has_text_of_stranger` means that an external contributor may have written the pipeline file.
-        is_exposed = project.is_public or self._submission.is_untrusted or self._submission.has_text_of_stranger
-        if is_private and not is_exposed and caller is not None:  # the runs of a public repository are exposed too
-            # In doubt, assume the worst: that the caller is public, just as the called repository counts as private.
-            is_exposed = await self._is_public(lister, caller, if_unclear=True)
-        if is_private and is_exposed:
+        if is_private and (project.is_public or await self._is_exposed_by_source(lister, caller)):
             return _NOT_PUBLIC
         if called is None:
             return "the project has no such repository; connect it to a server with pistage repo add"
-        if called.standing in _NOT_THE_SAME or is_stopped:
-            return f"{_NOT_THE_SAME.get(called.standing, _STOPPED)}; see pistage repo show"
-        remote = await parts.remotes.remote_of(called)
-        if name not in self._listed:
-            self._listed[name] = await asyncio.to_thread(read_advertisement, await lister.fetch_listing(remote))
-        listed = self._listed[name]
-        source = await self._source_of(called, ref, UntrustedRules.of(called.settings, is_strict=project.is_strict))
-        tip = listed.commits[source]
+        if called.standing in _REASON_OF_STANDING:
+            return f"{_REASON_OF_STANDING[called.standing]}; see pistage repo show"
+        if is_stopped:
+            return f"{_STOPPED}; see pistage repo show"
+
+        remote = await context.remotes.remote_of(called)
+        if name not in self._advertisements:
+            listing = await lister.fetch_listing(remote)
+            self._advertisements[name] = await asyncio.to_thread(read_advertisement, listing)
+        rules = UntrustedRules.of(called.settings, is_strict=project.is_strict)
+        trusted_ref = await self._trusted_ref_for(called, ref, rules)
+        return await self._read_commit(called, remote, ref, trusted_ref, is_private=is_private)
+
+    async def _is_exposed_by_source(self, lister: HeadLister, caller: StoredRepository | None) -> bool:
+        """Return whether the run is exposed because of where it comes from: an outsider, or a public repository."""
+        # `has_text_of_stranger` means that an external contributor may have written the pipeline file.
+        if self._submission.is_untrusted or self._submission.has_text_of_stranger:
+            return True
+        # In doubt, assume the worst: that the caller is public, just as the called repository counts as private.
+        return caller is not None and await self._is_public(lister, caller, if_unclear=True)
+
+    async def _read_commit(
+        self, called: StoredRepository, remote: GitRemote, ref: str, trusted_ref: str, *, is_private: bool
+    ) -> CalledCommit | str:
+        """Fetch `trusted_ref` into a mirror, and return the files of `ref`, which is that ref or a commit on it."""
+        advertisement = self._advertisements[called.name]
+        tip = advertisement.commits[trusted_ref]
         commit = ref if is_commit_id(ref) else tip
         # Calls use a second mirror of the repository, with its own lock. A poll holds the lock of the first mirror
         # while it plans, so two repositories that call each other would otherwise deadlock.
-        mirror = parts.mirror_of(replace(called, id=called.id + FOR_CALLS), remote)
-        async with parts.mirror_locks[called.id + FOR_CALLS]:
+        mirror_id = called.id + FOR_CALLS
+        mirror = self._context.mirror_of(replace(called, id=mirror_id), remote)
+        async with self._context.mirror_locks[mirror_id]:
             if not await mirror.has(tip):
-                await mirror.fetch(source)
-                await mirror.tidy(listed.commits)  # deletes the refs that the server no longer lists
+                await mirror.fetch(trusted_ref)
+                await mirror.tidy(advertisement.commits)  # deletes the refs that the server no longer lists
             if await mirror.text_of(tip) is None:  # no commit message: a tag may also point to a tree or a file
                 return "the tag names no commit"
             # An older commit must have been on the branch itself. One that a merge brought in does not count.
@@ -133,7 +149,7 @@ class CallResolver:
         A server that refuses the listing causes the error `conflict`. The statuses 401 and 404 (`needs_login`) mean
         that the repository is private. `if_unclear` is the result for other refusals, such as a redirect or a 403.
         """
-        remote = await self._parts.remotes.remote_of(repository)
+        remote = await self._context.remotes.remote_of(repository)
         try:
             await lister.fetch_listing(GitRemote(url=remote.url, authority=remote.authority))
         except PistageError as problem:
@@ -144,32 +160,33 @@ class CallResolver:
             return if_unclear
         return True
 
-    async def _source_of(self, called: StoredRepository, ref: str, distrust: UntrustedRules) -> str:
+    async def _trusted_ref_for(self, called: StoredRepository, ref: str, rules: UntrustedRules) -> str:
         """Return the trusted branch or tag from which `ref` is fetched, or raise PistageError `invalid`."""
-        listed = self._listed[called.name]
-        names = [name for name in _candidate_refs(ref, listed) if name in listed.commits]
+        advertisement = self._advertisements[called.name]
+        names = [name for name in _candidate_refs(ref, advertisement) if name in advertisement.commits]
         if not names:
             raise PistageError(Code.INVALID, "it has no such branch or tag, and a commit ID needs all 40 digits")
         if len(names) > 1 and not is_commit_id(ref):
             raise PistageError(Code.INVALID, f"a branch and a tag have this name; write {' or '.join(names)}")
         for name in names:
-            async with self._parts.replica.reader.snapshot() as snapshot:
-                pusher = await repository_queries.pusher_of_head(snapshot, called.id, name, listed.commits[name])
+            async with self._context.replica.reader.snapshot() as snapshot:
+                tip = advertisement.commits[name]
+                pusher = await repository_queries.pusher_of_head(snapshot, called.id, name, tip)
             # The ref is trusted if a run for its latest push would be.
             git = GitFacts(repository=called.name, event=GitEvent.PUSH, commit="", sender=pusher or "")
             if name.startswith(BRANCHES):
-                git = replace(git, branch=name.removeprefix(BRANCHES), default_branch=listed.default_branch)
+                git = replace(git, branch=name.removeprefix(BRANCHES), default_branch=advertisement.default_branch)
             is_of_merge_queue = merge_queue.queued_in(name, pull_requests={}) is not None
-            if not is_of_merge_queue and not distrust.marked(git).is_untrusted:
+            if not is_of_merge_queue and not rules.marked(git).is_untrusted:
                 return name
         raise PistageError(Code.INVALID, "the ref is untrusted, or belongs to a merge queue; call it after the merge")
 
 
-def _candidate_refs(ref: str, listed: Advertisement) -> list[str]:
+def _candidate_refs(ref: str, advertisement: Advertisement) -> list[str]:
     """Return the full names of the refs that `ref`, as written in a pipeline file, may be fetched from."""
     if is_commit_id(ref):  # use a ref that points to the commit, or else the default branch, which may contain it
-        pointing_refs = [name for name, tip in listed.commits.items() if tip == ref]
-        return [*pointing_refs, BRANCHES + listed.default_branch]
+        pointing_refs = [name for name, tip in advertisement.commits.items() if tip == ref]
+        return [*pointing_refs, BRANCHES + advertisement.default_branch]
     if ref.startswith("refs/"):
         return [ref]
     return [BRANCHES + ref, TAGS + ref]

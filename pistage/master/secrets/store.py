@@ -15,6 +15,7 @@ import hmac
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from sqlite3 import Row
 from typing import Final
 
@@ -39,8 +40,8 @@ from pistage.master.state.queries.restore_queries import counted_from
 from pistage.value import Frozen
 
 #: The purposes for which keys are derived from the cluster key.
-_WRAPS: Final = "data keys"
-_NAMES: Final = "names of given values"
+_FOR_DATA_KEYS: Final = "data keys"
+_FOR_GIVEN_NAMES: Final = "names of given values"
 _NO_RULE: Final = codec.to_json(SecretRule, SecretRule())
 _SECRETS_SINCE: Final = versions.FIRST + 1  # the first version of the Raft command format that has secrets
 
@@ -53,6 +54,19 @@ class StoredSecret(Frozen, kw_only=False):
 
     value: bytes
     rule: SecretRule
+
+
+class _UpdateBasis(Frozen):
+    """What the state holds that decides how the next version of a secret is encrypted."""
+
+    current: Row | None  # the secret's row, or None if it is new
+    newest_data_key: Row | None
+    version_floor: int  # after a restore from backup, versions continue above this number
+
+    @property
+    def next_version(self) -> int:
+        current_version = 0 if self.current is None else self.current["version"]
+        return max(current_version, self.version_floor) + 1
 
 
 class SecretStore:
@@ -72,10 +86,10 @@ class SecretStore:
     ) -> None:
         self._replica = replica
         self._keys = {key.fingerprint: key for key in keys}
-        self._lost = sorted(set(lost) - self._keys.keys())
+        self._lost_fingerprints = sorted(set(lost) - self._keys.keys())
         self._others_have = others_have  # whether all other masters are known to have the key with a fingerprint
-        self._opened: dict[str, bytes] = {}  # decrypted data keys, by id
-        self._changing = asyncio.Lock()  # ensures that a value is encrypted with the newest key and the next version
+        self._decrypted_data_keys: dict[str, bytes] = {}  # by id
+        self._write_lock = asyncio.Lock()  # ensures that a value gets the newest key and the next version
 
     @property
     def has_key(self) -> bool:
@@ -90,7 +104,7 @@ class SecretStore:
         supports_secrets = self._replica.command_version >= _SECRETS_SINCE
         if not supports_secrets or not self._keys:
             return False
-        return self._others_have(self._current_key.fingerprint)
+        return self._others_have(self._current_cluster_key.fingerprint)
 
     async def refuse_foreign_key(self) -> None:
         """Raise PistageError `usage` if this master's keys cannot decrypt the stored secrets.
@@ -100,8 +114,8 @@ class SecretStore:
         if self._keys:
             async with self._replica.reader.single() as snapshot:
                 for row in await secret_queries.data_keys(snapshot):
-                    if row["wrapped_by"] not in self._lost:
-                        self._open_key(row)
+                    if row["wrapped_by"] not in self._lost_fingerprints:
+                        self._open_data_key(row)
 
     async def put(
         self,
@@ -131,37 +145,32 @@ class SecretStore:
         self.refuse_unless_ready()
         # Each check of `command_version` below leaves a field at its default while some master is too old to read it.
         keeps_value = value is None and self._replica.command_version >= versions.GUARDED_CODE_SINCE
-        async with self._changing:
+        async with self._write_lock:
             async with self._replica.reader.snapshot() as snapshot:
-                known = (await secret_queries.sealed(snapshot, project, [name])).get(name)
-                newest = await secret_queries.newest_data_key(snapshot)
-                floor = await counted_from(snapshot)
-                if create_key:
-                    if await create_only_queries.has_created(snapshot, create_key):
-                        return  # this is a retry of a request that has succeeded
-                    if known is not None:
-                        raise _exists(name)
+                basis = await _load_update_basis(snapshot, project, name)
+                current = basis.current
+                if create_key and await create_only_queries.has_created(snapshot, create_key):
+                    return  # this is a retry of a request that has succeeded
+                if create_key and current is not None:
+                    raise _already_exists_error(name)
                 if value is None:
-                    if known is None:
+                    if current is None:
                         raise PistageError(Code.NOT_FOUND, f"no secret {name!r}", hint="give a value to create it")
-                    value = await self._decrypt(snapshot, known, project, name)
-            new_rule = rule(SecretRule() if known is None else codec.from_json(SecretRule, known["rule"]))
-            seal_next = self._sealer_of_next_version(known, floor, newest, project, name)
-            sealed, new_key = seal_next(value)
-            is_renewal = is_renewal and self._replica.command_version >= versions.PUSHES_SINCE
-            await self._replica.propose(
-                PutSecret(
-                    owner=owner,
-                    secret=sealed,
-                    rule=new_rule,
-                    new_key=new_key,
-                    is_renewal=is_renewal,
-                    keeps_value=keeps_value,
-                    # Even without this field, the command cannot replace a secret that was created meanwhile: it is
-                    # rejected because the version in `sealed` is then no longer the next one.
-                    create_key=create_key if self._replica.command_version >= versions.REPOSITORY_VALUES_SINCE else "",
-                )
+                    value = await self._decrypt(snapshot, current, project, name)
+            new_rule = rule(SecretRule() if current is None else codec.from_json(SecretRule, current["rule"]))
+            sealed, new_key = self._seal_next_version(basis, project, name, value)
+            command = PutSecret(
+                owner=owner,
+                secret=sealed,
+                rule=new_rule,
+                new_key=new_key,
+                is_renewal=is_renewal and self._replica.command_version >= versions.PUSHES_SINCE,
+                keeps_value=keeps_value,
+                # Even without this field, the command cannot replace a secret that was created meanwhile: it is
+                # rejected because the version in `sealed` is then no longer the next one.
+                create_key=create_key if self._replica.command_version >= versions.REPOSITORY_VALUES_SINCE else "",
             )
+            await self._replica.propose(command)
 
     async def delete(self, project: str, name: str, check: Callable[[SecretRule | None], None]) -> None:
         """Delete a secret. Call this on the leader.
@@ -171,11 +180,11 @@ class SecretStore:
 
         Raises PistageError `not_found` if the secret does not exist.
         """
-        async with self._changing:
+        async with self._write_lock:
             async with self._replica.reader.single() as snapshot:
-                known = (await secret_queries.sealed(snapshot, project, [name])).get(name)
-            if known is not None:
-                check(codec.from_json_or_none(SecretRule, known["rule"]))
+                current = (await secret_queries.sealed(snapshot, project, [name])).get(name)
+            if current is not None:
+                check(codec.from_json_or_none(SecretRule, current["rule"]))
             await self._replica.propose(DeleteSecret(project=project, name=name))
 
     async def keep_given(self, project: str, values: Mapping[str, str], owner: str) -> None:
@@ -185,12 +194,12 @@ class SecretStore:
         master has no cluster key.
         """
         self.refuse_unless_ready(since=versions.SINCE[KeepGiven])
-        async with self._changing:
+        async with self._write_lock:
             async with self._replica.reader.single() as snapshot:
                 newest = await secret_queries.newest_data_key(snapshot)
-            key_id, new_key = self._newest_key(newest)
+            key_id, new_key = self._choose_data_key(newest)
             sealed = tuple(
-                self._sealed(key_id, value.encode(), project, name, version=1) for name, value in values.items()
+                self._seal_value(key_id, value.encode(), project, name, version=1) for name, value in values.items()
             )
             await self._replica.propose(KeepGiven(owner=owner, secrets=sealed, new_key=new_key))
 
@@ -200,7 +209,7 @@ class SecretStore:
         A value that was submitted after the time `since` is retained. The deletion never runs concurrently with the
         encryption of a value.
         """
-        async with self._changing:
+        async with self._write_lock:
             await self._replica.propose(ForgetGiven(names=names, since=since))
 
     def name_given(self, value: str) -> str:
@@ -210,7 +219,7 @@ class SecretStore:
         """
         if not self._keys:
             raise self.missing_key()
-        key = self._current_key.derive(_NAMES)
+        key = self._current_cluster_key.derive(_FOR_GIVEN_NAMES)
         return hmac.new(key, value.encode(), hashlib.sha256).hexdigest()[:32]
 
     @asynccontextmanager
@@ -225,32 +234,10 @@ class SecretStore:
         if not self.is_shared:
             yield None
             return
-        async with self._changing:
+        async with self._write_lock:
             async with self._replica.reader.snapshot() as snapshot:
-                known = (await secret_queries.sealed(snapshot, project, [name])).get(name)
-                newest = await secret_queries.newest_data_key(snapshot)
-                floor = await counted_from(snapshot)
-            yield self._sealer_of_next_version(known, floor, newest, project, name)
-
-    def _sealer_of_next_version(
-        self, known: Row | None, floor: int, newest: Row | None, project: str, name: str
-    ) -> Seal:
-        """Return a function that encrypts a value as the next version of a secret.
-
-        `known` is the secret's current database row, if any. The new version number is higher than both that row's
-        version and `floor`, the number from which versions are counted after a restore from backup.
-
-        `newest` is the database row of the latest encryption key. If that key is missing or unusable, the returned
-        function creates a new key.
-        """
-        current_version = 0 if known is None else known["version"]
-        version = max(current_version, floor) + 1
-
-        def seal_next(value: bytes) -> tuple[SealedSecret, DataKey | None]:
-            key_id, new_key = self._newest_key(newest)
-            return self._sealed(key_id, value, project, name, version), new_key
-
-        return seal_next
+                basis = await _load_update_basis(snapshot, project, name)
+            yield partial(self._seal_next_version, basis, project, name)
 
     async def rotate_key(self) -> int:
         """Re-encrypt all secrets with a newly generated key, and return how many were re-encrypted.
@@ -264,30 +251,15 @@ class SecretStore:
                 "not every master is known to have the first key of cluster_key_file",
                 hint="copy the file to all of them, restart them, and check `pistage cluster status`",
             )
-        async with self._changing:
+        async with self._write_lock:
             key = self._create_data_key()
             count = 0
             new_key: DataKey | None = key
-            while anew := await self._sealed_anew(key.id):
-                await self._replica.propose(SealAnew(secrets=anew, new_key=new_key))
+            while batch := await self._reencrypt_batch(key.id):
+                await self._replica.propose(SealAnew(secrets=batch, new_key=new_key))
                 new_key = None  # only the first command stores the key
-                count = count + len(anew)
+                count += len(batch)
             return count
-
-    async def _sealed_anew(self, key_id: str) -> tuple[SealedSecret, ...]:
-        """Re-encrypt a batch of secrets with the data key `key_id`.
-
-        Only secrets that do not use that key yet are selected.
-        """
-        async with self._replica.reader.snapshot() as snapshot:
-            rows = await secret_queries.secrets_to_reencrypt(
-                snapshot, key_id, self._lost, limits.SECRETS_SEALED_AT_ONCE
-            )
-            reencrypted = []
-            for row in rows:
-                value = await self._decrypt(snapshot, row, row["project"], row["name"])
-                reencrypted.append(self._sealed(key_id, value, row["project"], row["name"], row["version"]))
-            return tuple(reencrypted)
 
     async def read(self, snapshot: Snapshot, project: str, name: str) -> StoredSecret | None:
         """Return a decrypted secret, or None if it does not exist.
@@ -334,56 +306,80 @@ class SecretStore:
             " cluster_key_file, and start them again",
         )
 
-    # --- keys ----------------------------------------------------------------------------------------------------
+    # --- values --------------------------------------------------------------------------------------------------
 
-    @property
-    def _current_key(self) -> ClusterKey:
-        """Return the cluster key that is used for encrypting. This master must have a key."""
-        return next(iter(self._keys.values()))
+    def _seal_next_version(
+        self, basis: _UpdateBasis, project: str, name: str, value: bytes
+    ) -> tuple[SealedSecret, DataKey | None]:
+        """Encrypt a value as the next version of a secret. Also return the data key if it is new and must be stored."""
+        key_id, new_key = self._choose_data_key(basis.newest_data_key)
+        return self._seal_value(key_id, value, project, name, basis.next_version), new_key
 
-    def _create_data_key(self) -> DataKey:
-        wrapping = self._current_key
-        key_id = wire.new_id()
-        key = os.urandom(KEY_BYTES)
-        self._opened[key_id] = key
-        wrapped = seal(wrapping.derive(_WRAPS), key, "data key", key_id)
-        return DataKey(id=key_id, wrapped=wrapped, wrapped_by=wrapping.fingerprint)
+    async def _reencrypt_batch(self, key_id: str) -> tuple[SealedSecret, ...]:
+        """Re-encrypt a batch of secrets with the data key `key_id`.
 
-    def _newest_key(self, newest: Row | None) -> tuple[str, DataKey | None]:
-        """Choose the key with which to encrypt new secret values, and create a key if none is usable.
-
-        `newest` is the database row of the latest such key. Returns the chosen key's id, and the record to store if the
-        key is new, otherwise None. The key is also decrypted and cached.
+        Only secrets that do not use that key yet are selected.
         """
-        if newest is None or newest["wrapped_by"] in self._lost:
-            made = self._create_data_key()
-            return made.id, made
-        self._open_key(newest)
-        return newest["id"], None
+        async with self._replica.reader.snapshot() as snapshot:
+            rows = await secret_queries.secrets_to_reencrypt(
+                snapshot, key_id, self._lost_fingerprints, limits.SECRETS_SEALED_AT_ONCE
+            )
+            reencrypted = []
+            for row in rows:
+                value = await self._decrypt(snapshot, row, row["project"], row["name"])
+                reencrypted.append(self._seal_value(key_id, value, row["project"], row["name"], row["version"]))
+            return tuple(reencrypted)
 
-    def _open_key(self, row: Row) -> bytes:
-        key_id = str(row["id"])
-        if key_id not in self._opened:
-            self._opened[key_id] = open_data_key(self._keys, key_id, row["wrapped"], row["wrapped_by"])
-        return self._opened[key_id]
-
-    def _sealed(self, key_id: str, value: bytes, project: str, name: str, version: int) -> SealedSecret:
-        """Encrypt a value with the data key `key_id`, which must already be in `_opened`.
+    def _seal_value(self, key_id: str, value: bytes, project: str, name: str, version: int) -> SealedSecret:
+        """Encrypt a value with the data key `key_id`, which must already be in `_decrypted_data_keys`.
 
         The project, name and version are associated data: decryption fails unless it is given the same ones.
         """
-        sealed = seal(self._opened[key_id], value, project, name, version)
+        sealed = seal(self._decrypted_data_keys[key_id], value, project, name, version)
         return SealedSecret(project=project, name=name, version=version, data_key=key_id, sealed=sealed)
 
     async def _decrypt(self, snapshot: Snapshot, row: Row, project: str, name: str) -> bytes:
         if not self._keys:
             raise self.missing_key()
-        if row["data_key"] not in self._opened:
+        if row["data_key"] not in self._decrypted_data_keys:
             key = await secret_queries.data_key(snapshot, row["data_key"])
-            if key["wrapped_by"] in self._lost:
-                raise _lost_secret(name, key["wrapped_by"])
-            self._open_key(key)
-        return unseal(self._opened[row["data_key"]], row["sealed"], project, name, row["version"])
+            if key["wrapped_by"] in self._lost_fingerprints:
+                raise _lost_secret_error(name, key["wrapped_by"])
+            self._open_data_key(key)
+        return unseal(self._decrypted_data_keys[row["data_key"]], row["sealed"], project, name, row["version"])
+
+    # --- keys ----------------------------------------------------------------------------------------------------
+
+    @property
+    def _current_cluster_key(self) -> ClusterKey:
+        """Return the cluster key that is used for encrypting. This master must have a key."""
+        return next(iter(self._keys.values()))
+
+    def _create_data_key(self) -> DataKey:
+        cluster_key = self._current_cluster_key
+        key_id = wire.new_id()
+        key = os.urandom(KEY_BYTES)
+        self._decrypted_data_keys[key_id] = key
+        wrapped = seal(cluster_key.derive(_FOR_DATA_KEYS), key, "data key", key_id)
+        return DataKey(id=key_id, wrapped=wrapped, wrapped_by=cluster_key.fingerprint)
+
+    def _choose_data_key(self, newest: Row | None) -> tuple[str, DataKey | None]:
+        """Choose the key with which to encrypt new secret values, and create a key if none is usable.
+
+        `newest` is the database row of the latest such key. Returns the chosen key's id, and the record to store if the
+        key is new, otherwise None. The key is also decrypted and cached.
+        """
+        if newest is None or newest["wrapped_by"] in self._lost_fingerprints:
+            new_key = self._create_data_key()
+            return new_key.id, new_key
+        self._open_data_key(newest)
+        return newest["id"], None
+
+    def _open_data_key(self, row: Row) -> bytes:
+        key_id = str(row["id"])
+        if key_id not in self._decrypted_data_keys:
+            self._decrypted_data_keys[key_id] = open_data_key(self._keys, key_id, row["wrapped"], row["wrapped_by"])
+        return self._decrypted_data_keys[key_id]
 
 
 def open_data_key(keys: dict[str, ClusterKey], key_id: str, wrapped: str, wrapped_by: str) -> bytes:
@@ -394,17 +390,25 @@ def open_data_key(keys: dict[str, ClusterKey], key_id: str, wrapped: str, wrappe
     """
     if wrapped_by not in keys:
         raise wrong_key("the secrets of this cluster are encrypted with", wrapped_by, keys)
-    return unseal(keys[wrapped_by].derive(_WRAPS), wrapped, "data key", key_id)
+    return unseal(keys[wrapped_by].derive(_FOR_DATA_KEYS), wrapped, "data key", key_id)
 
 
-def _exists(key: str) -> PistageError:
+async def _load_update_basis(snapshot: Snapshot, project: str, name: str) -> _UpdateBasis:
+    return _UpdateBasis(
+        current=(await secret_queries.sealed(snapshot, project, [name])).get(name),
+        newest_data_key=await secret_queries.newest_data_key(snapshot),
+        version_floor=await counted_from(snapshot),
+    )
+
+
+def _already_exists_error(key: str) -> PistageError:
     what = f"the secret {name_of_value(key)!r}"
     if key.startswith(SECRET_OF_REGISTRY):
         what = f"a login for {key.removeprefix(SECRET_OF_REGISTRY)}"
     return PistageError(Code.CONFLICT, f"{what} already exists, and was not changed", hint="edit it instead")
 
 
-def _lost_secret(name: str, fingerprint: str) -> PistageError:
+def _lost_secret_error(name: str, fingerprint: str) -> PistageError:
     is_given = name.startswith(SECRET_GIVEN)  # such a name is derived from the value, so it is not displayed
     what = "a secret value of this run" if is_given else f"the secret {name_of_value(name)!r}"
     hint = "submit it again, with that value" if is_given else "set it again"

@@ -24,94 +24,125 @@ from pistage.master.api.cluster.demand import waiting_work
 from pistage.master.consensus.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import cluster_queries
+from pistage.value import Frozen
 from pistage.wire import STARTING, STOPPING
-from pistage.wire.metrics import LABEL_SETS_MAX, Histogram, Metric, Samples
+from pistage.wire.metrics import LABEL_SETS_MAX, Histogram, LabelValues, Metric, Samples
+
+
+class _Resource(Frozen):
+    """A resource that agents offer and tasks reserve."""
+
+    column: str  # in the rows of agents and reservations
+    subject: str  # starts the help text
+    divisor: int = 1  # converts the column's value to the metric's unit
+
+
+class _Usage(Frozen):
+    """A way to sum a resource. It gives one metric for each of the `_RESOURCES`."""
+
+    predicate: str  # continues the help text
+    labels: tuple[str, ...]
+
+
+class _DemandMeasure(Frozen):
+    """A measure of the tasks that wait only for a machine."""
+
+    key: Literal["tasks", "cpus_milli", "memory_bytes"]  # in `WaitingWork`
+    subject: str
+    divisor: int = 1
+
 
 _TASK_LABELS: Final = ("queue", "project", "agent")
 _RATE_LIMIT_LABELS: Final = ("project", "provider", "installation")
 _BUCKETS_S: Final = (0.25, 1, 5, 15, 30, 60, 120, 300, 600, 1800, 3600, 14400, 86400)
 #: The name of the histogram for each kind of timing that the state machine reports.
-_TIMES: Final = {"wait": "pistage_task_wait_seconds", "duration": "pistage_task_duration_seconds"}
-#: For each metric name suffix: the database column, the divisor that converts it to the unit, and the help text.
+_HISTOGRAM_NAMES: Final = {"wait": "pistage_task_wait_seconds", "duration": "pistage_task_duration_seconds"}
+# The keys of the next three tables are parts of metric names: `pistage_USAGE_RESOURCE` and `pistage_demand_MEASURE`.
 _RESOURCES: Final = {
-    "slots": ("slots", 1, "Slots"),
-    "cpus": ("cpus_milli", 1000, "CPUs"),
-    "memory_bytes": ("memory_bytes", 1, "Memory"),
+    "slots": _Resource(column="slots", subject="Slots"),
+    "cpus": _Resource(column="cpus_milli", subject="CPUs", divisor=1000),
+    "memory_bytes": _Resource(column="memory_bytes", subject="Memory"),
 }
-#: The kinds of resource usage, each with its help text and labels. Each kind produces one metric for every entry of
-#: `_RESOURCES`.
-_USES: Final = {
-    "used": ("reserved by tasks", _TASK_LABELS),
-    "offered": ("that agents offer", ("projects",)),
-    "label_used": ("reserved on the agents with a label", ("label",)),
-    "label_offered": ("that the agents with a label offer", ("label",)),
+_USAGES: Final = {
+    "used": _Usage(predicate="reserved by tasks", labels=_TASK_LABELS),
+    "offered": _Usage(predicate="that agents offer", labels=("projects",)),
+    "label_used": _Usage(predicate="reserved on the agents with a label", labels=("label",)),
+    "label_offered": _Usage(predicate="that the agents with a label offer", labels=("label",)),
 }
-#: For each suffix of `pistage_demand_`: the key in `WaitingWork`, the divisor that converts it, and the help text.
-_DEMANDS: Final[dict[str, tuple[Literal["tasks", "cpus_milli", "memory_bytes"], int, str]]] = {
-    "tasks": ("tasks", 1, "Tasks"),
-    "cpus": ("cpus_milli", 1000, "CPUs of the tasks"),
-    "memory_bytes": ("memory_bytes", 1, "Memory of the tasks"),
+_DEMAND_MEASURES: Final = {
+    "tasks": _DemandMeasure(key="tasks", subject="Tasks"),
+    "cpus": _DemandMeasure(key="cpus_milli", subject="CPUs of the tasks", divisor=1000),
+    "memory_bytes": _DemandMeasure(key="memory_bytes", subject="Memory of the tasks"),
 }
 #: Maps the normal reasons why an agent refuses work, as opposed to faults, to a status label. The keys are the agents'
 #: messages, because released agents send no reason code. "" means that the agent does not refuse work.
-_ORDINARY: Final = {"": "accepting", STARTING: "starting", STOPPING: "stopping"}
-_STATUSES: Final = (*_ORDINARY.values(), "draining", "spent", "disconnected", "refusing")
+_STATUS_OF_REFUSAL: Final = {"": "accepting", STARTING: "starting", STOPPING: "stopping"}
+_STATUSES: Final = (*_STATUS_OF_REFUSAL.values(), "draining", "spent", "disconnected", "refusing")
 
-#: The arguments of `Metric` are: the meaning, what to watch for ("" if nothing), the labels, and a histogram's buckets.
 FLEET_METRICS: Final = {
-    _TIMES["wait"]: Metric(
-        "Time that tasks waited for an agent.", "A rising 90th percentile", _TASK_LABELS, _BUCKETS_S
+    _HISTOGRAM_NAMES["wait"]: Metric(
+        "Time that tasks waited for an agent.",
+        watch_for="A rising 90th percentile",
+        labels=_TASK_LABELS,
+        buckets=_BUCKETS_S,
     ),
-    _TIMES["duration"]: Metric(
-        "Time from assignment to an agent until the attempt ended.", "", _TASK_LABELS, _BUCKETS_S
+    _HISTOGRAM_NAMES["duration"]: Metric(
+        "Time from assignment to an agent until the attempt ended.", labels=_TASK_LABELS, buckets=_BUCKETS_S
     ),
     # For example, `pistage_used_cpus`: "CPUs reserved by tasks."
     **{
-        f"pistage_{use}_{resource}": Metric(f"{subject} {meaning}.", labels=labels)
-        for use, (meaning, labels) in _USES.items()
-        for resource, (_column, _divisor, subject) in _RESOURCES.items()
+        f"pistage_{usage_name}_{resource_name}": Metric(f"{resource.subject} {usage.predicate}.", labels=usage.labels)
+        for usage_name, usage in _USAGES.items()
+        for resource_name, resource in _RESOURCES.items()
     },
     **{
-        f"pistage_demand_{name}": Metric(f"{subject} that wait only for a machine.", labels=("project", "agent"))
-        for name, (_key, _divisor, subject) in _DEMANDS.items()
+        f"pistage_demand_{name}": Metric(
+            f"{measure.subject} that wait only for a machine.", labels=("project", "agent")
+        )
+        for name, measure in _DEMAND_MEASURES.items()
     },
     "pistage_demand_wait_seconds": Metric(
         "Age of the oldest task that waits only for a machine.",
-        "More than a machine needs to boot",
-        ("project", "agent"),
+        watch_for="More than a machine needs to boot",
+        labels=("project", "agent"),
     ),
     "pistage_follower_lag_entries": Metric(
-        "Committed Raft log entries that a follower has not stored yet.", "Over 1,000 for minutes", ("master",)
+        "Committed Raft log entries that a follower has not stored yet.",
+        watch_for="Over 1,000 for minutes",
+        labels=("master",),
     ),
     "pistage_follower_silent_seconds": Metric(
-        "Time since a follower last answered the leader.", "More than a minute", ("master",)
+        "Time since a follower last answered the leader.", watch_for="More than a minute", labels=("master",)
     ),
     "pistage_agents_up": Metric(
-        "Agents that are not lost, by whether they accept tasks.", "Any `refusing`", ("status",)
+        "Agents that are not lost, by whether they accept tasks.", watch_for="Any `refusing`", labels=("status",)
     ),
     "pistage_repositories_failing": Metric(
         "1 for each repository that is `unreadable`, or `stopped` because its owner lost their role.",
-        "Any series",
-        ("project", "repository", "reason"),
+        watch_for="Any series",
+        labels=("project", "repository", "reason"),
     ),
     "pistage_provider_requests_limit": Metric(
         "Requests that a Git provider allows a token or App installation in one period.", labels=_RATE_LIMIT_LABELS
     ),
     "pistage_provider_requests_remaining": Metric(
-        "Requests that remain of a Git provider's rate limit.", "Below a tenth of the limit", _RATE_LIMIT_LABELS
+        "Requests that remain of a Git provider's rate limit.",
+        watch_for="Below a tenth of the limit",
+        labels=_RATE_LIMIT_LABELS,
     ),
     "pistage_provider_token_expiry_seconds": Metric(
         "Time until a Git provider's token or clone token expires, if the provider reports it.",
-        "Less than a week",
-        ("project", "provider", "token"),
+        watch_for="Less than a week",
+        labels=("project", "provider", "token"),
     ),
     "pistage_outgoing_failing": Metric(
         "1 for each destination for which a worker's latest attempt failed. Followers report only `vault`.",
-        "Any series",
-        ("worker", "project", "destination"),
+        watch_for="Any series",
+        labels=("worker", "project", "destination"),
     ),
     "pistage_backup_age_seconds": Metric(
-        "Time since the last complete backup ended. Absent before the first.", "More than your backup interval"
+        "Time since the last complete backup ended. Absent before the first.",
+        watch_for="More than your backup interval",
     ),
 }
 
@@ -125,7 +156,7 @@ class FleetMetrics:
     def __init__(self, replica: Replica, sessions: Sessions) -> None:
         self._replica = replica
         self._sessions = sessions
-        self._histograms = {name: Histogram(FLEET_METRICS[name]) for name in _TIMES.values()}
+        self._histograms = {name: Histogram(FLEET_METRICS[name]) for name in _HISTOGRAM_NAMES.values()}
         # For each waiting task that is subject to a limit or quota: when a scrape first found that it was let through.
         self._unblocked_at: dict[TaskId, int] = {}
         replica.on_applied(self._observe)
@@ -161,13 +192,13 @@ class FleetMetrics:
         at_last_scrape = self._unblocked_at
         self._unblocked_at = {}  # forgets the tasks that are not found again
         ages: defaultdict[tuple[str, str], float] = defaultdict(float)
-        for one in found:
-            since = one.ready_at
-            if one.limited_task is not None:
-                first_found_at = at_last_scrape.get(one.limited_task, now)
+        for shortage in found:
+            since = shortage.ready_at
+            if shortage.limited_task is not None:
+                first_found_at = at_last_scrape.get(shortage.limited_task, now)
                 since = max(since, first_found_at)
-                self._unblocked_at[one.limited_task] = since
-            labels = (one.project, _selector_of(one.demand))
+                self._unblocked_at[shortage.limited_task] = since
+            labels = (shortage.project, _selector_of(shortage.demand))
             ages[labels] = max(ages[labels], (now - since) / 1000)
         # The number of series is limited. Other metrics sum their excess into one series, but a sum of ages has no
         # meaning, so only the oldest are reported.
@@ -178,8 +209,8 @@ class FleetMetrics:
         """Return how far each follower lags, and how long it has been silent. `urls` maps masters' ids to URLs."""
         replica = self._replica
         leadership = self._replica.node.leadership
-        lag_entries: list[tuple[tuple[str, ...], float]] = []
-        silent_seconds: list[tuple[tuple[str, ...], float]] = []
+        lag_entries: list[tuple[LabelValues, float]] = []
+        silent_seconds: list[tuple[LabelValues, float]] = []
         if leadership:
             for peer, progress in leadership.followers.items():
                 labels = (urls.get(peer, peer),)
@@ -192,9 +223,11 @@ class FleetMetrics:
         # Count only entries from this master's own term, because an earlier leader may have counted the others.
         leadership = self._replica.node.leadership
         if leadership is not None and outcome.index >= leadership.first_index:
-            for one in outcome.timings:
-                labels = (one.queue, one.project, agent_label(one.demand))
-                self._histograms[_TIMES[one.kind]].observe(labels, one.elapsed_ms / 1000, now_s=time.monotonic())
+            for timing in outcome.timings:
+                labels = (timing.queue, timing.project, agent_label(timing.demand))
+                self._histograms[_HISTOGRAM_NAMES[timing.kind]].observe(
+                    labels, timing.elapsed_ms / 1000, now_s=time.monotonic()
+                )
 
     def _status_of(self, agent: Row) -> str:
         if agent["is_draining"]:
@@ -203,18 +236,18 @@ class FleetMetrics:
             return "disconnected"
         if agent["once"] == "spent":  # a one-task agent that has had its task
             return "spent"
-        return _ORDINARY.get(self._sessions.refusal_of(agent["id"]), "refusing")
+        return _STATUS_OF_REFUSAL.get(self._sessions.refusal_of(agent["id"]), "refusing")
 
 
 def demand_values(found: Iterable[Shortage]) -> dict[str, Samples]:
     """Return Prometheus gauge samples that measure the tasks that are ready to run but lack an agent."""
     items = waiting_work(found)
     values: dict[str, Samples] = {}
-    for name, (key, divisor, _subject) in _DEMANDS.items():
-        samples: list[tuple[tuple[str, ...], float]] = []
-        for one in items:
-            labels = (one["project"], ",".join(one["agent"]))
-            samples.append((labels, one[key] / divisor))
+    for name, measure in _DEMAND_MEASURES.items():
+        samples: list[tuple[LabelValues, float]] = []
+        for item in items:
+            labels = (item["project"], ",".join(item["agent"]))
+            samples.append((labels, item[measure.key] / measure.divisor))
         values[f"pistage_demand_{name}"] = samples
     return values
 
@@ -236,34 +269,36 @@ def _selector_of(demand: Demand) -> str:
 def _usage_values(
     agents: Sequence[Row], reservations: Sequence[Row], statuses: Mapping[str, str]
 ) -> dict[str, Samples]:
-    """Return the metrics of `_USES`: how much of each resource tasks have reserved, and how much agents offer."""
+    """Return the metrics of `_USAGES`: how much of each resource tasks have reserved, and how much agents offer."""
     values: dict[str, Samples] = {}
-    by_label = _by_label(agents)
+    agents_by_label = _agent_ids_by_label(agents)
     # Agents that are not limited to projects have the label "". That series is reported even if it has no agents.
-    by_projects: defaultdict[str, list[str]] = defaultdict(list, {"": []})
+    agents_by_projects: defaultdict[str, list[str]] = defaultdict(list, {"": []})
     for agent in agents:
-        by_projects[_projects_label(agent["projects"])].append(agent["id"])
-    for resource, (column, unit, _subject) in _RESOURCES.items():
-        used = defaultdict[str, float](float)  # by agent id
-        by_task = defaultdict[tuple[str, ...], float](float)  # the same amounts, by the values of `_TASK_LABELS`
+        agents_by_projects[_projects_label(agent["projects"])].append(agent["id"])
+    for name, resource in _RESOURCES.items():
+        used_by_agent = defaultdict[str, float](float)
+        used_by_task_labels = defaultdict[LabelValues, float](float)
         for row in reservations:
-            used[row["agent_id"]] += row[column]
-            by_task[row["queue"], row["project"], agent_label(row["demand"])] += row[column]
+            used_by_agent[row["agent_id"]] += row[resource.column]
+            used_by_task_labels[row["queue"], row["project"], agent_label(row["demand"])] += row[resource.column]
         # An agent that accepts no work offers only what it is using, so offered minus used is the available capacity.
-        offered: dict[str, float] = {}  # by agent id
+        offered_by_agent: dict[str, float] = {}
         for agent in agents:
             is_accepting = statuses[agent["id"]] == "accepting"
-            offered[agent["id"]] = agent[column] if is_accepting else used[agent["id"]]
-        values[f"pistage_used_{resource}"] = [(labels, amount / unit) for labels, amount in sorted(by_task.items())]
-        values[f"pistage_offered_{resource}"] = _sums(by_projects, offered, unit)
-        values[f"pistage_label_used_{resource}"] = _sums(by_label, used, unit)
-        values[f"pistage_label_offered_{resource}"] = _sums(by_label, offered, unit)
+            offered_by_agent[agent["id"]] = agent[resource.column] if is_accepting else used_by_agent[agent["id"]]
+        divisor = resource.divisor
+        used = sorted(used_by_task_labels.items())
+        values[f"pistage_used_{name}"] = [(labels, amount / divisor) for labels, amount in used]
+        values[f"pistage_offered_{name}"] = _sums(agents_by_projects, offered_by_agent, divisor)
+        values[f"pistage_label_used_{name}"] = _sums(agents_by_label, used_by_agent, divisor)
+        values[f"pistage_label_offered_{name}"] = _sums(agents_by_label, offered_by_agent, divisor)
     return values
 
 
-def _sums(groups: Mapping[str, list[str]], amounts: Mapping[str, float], unit: int) -> Samples:
-    """Return one sample for each group of agent ids: the sum of those agents' `amounts`, divided by `unit`."""
-    return [((name,), sum(amounts[agent_id] for agent_id in ids) / unit) for name, ids in groups.items()]
+def _sums(groups: Mapping[str, list[str]], amounts: Mapping[str, float], divisor: int) -> Samples:
+    """Return one sample for each group of agent ids: the sum of those agents' `amounts`, divided by `divisor`."""
+    return [((name,), sum(amounts[agent_id] for agent_id in ids) / divisor) for name, ids in groups.items()]
 
 
 def _projects_label(projects_json: str | None) -> str:
@@ -274,7 +309,7 @@ def _projects_label(projects_json: str | None) -> str:
     return names or "(none)"
 
 
-def _by_label(agents: Iterable[Row]) -> dict[str, list[str]]:
+def _agent_ids_by_label(agents: Iterable[Row]) -> dict[str, list[str]]:
     """Map each agent label, as `key=value`, to the ids of the agents with that label, for metrics.
 
     The `host` label is omitted, because it would add a metric series for every ephemeral agent.

@@ -185,7 +185,7 @@ def set_secret(
     is_new: bool = False,
     config: Config[ClientConfig],
     fmt: str = "table",
-    **of_repositories: Any,
+    **of_repositories: Any,  # the options from --repo to --no-repo
 ) -> None:
     if everywhere and (actions or agents):
         raise click.UsageError("--everywhere cannot be used with --action or --agent")
@@ -197,15 +197,15 @@ def set_secret(
         raise click.UsageError("--from cannot be used with --file")
     # A key that is missing from the body keeps its setting, and an empty list clears it.
     body: dict[str, Any] = {} if untrusted is None else {"untrusted": untrusted}
-    for key, given, is_cleared in (
+    for key, option_values, is_cleared in (
         ("actions", actions, everywhere),
         ("agents", agents, everywhere),
         ("approved_by", approved_by, no_approval),
         ("environments", environments, no_environment),
     ):
-        if given or is_cleared:
-            body[key] = list(given)
-    body |= _rule_of_repositories(**of_repositories)
+        if option_values or is_cleared:
+            body[key] = list(option_values)
+    body |= _repository_restrictions(**of_repositories)
     if source is not None:
         body["source"] = source
     elif (value := _new_value(config, name, file, body, is_new=is_new)) is not None:
@@ -216,43 +216,13 @@ def set_secret(
     except PistageError as error:  # a new secret needs a value, but only the master knows whether it is new
         if not is_unknown_secret(error, name) or not sys.stdin.isatty():
             raise
-        body["value"] = _prompted(name)
+        body["value"] = _prompt_for_value(name)
         secret = call_cluster(config, lambda client: client.put_secret(name, body), may_found=True)
     _print_outcome(name, secret, body.get("value"))
     stdio.print_result(secret, fmt=fmt)
 
 
-def _new_value(
-    config: Config[ClientConfig], name: str, file: Path | None, restrictions: dict[str, Any], *, is_new: bool
-) -> str | None:
-    """Get the value for `secret set` from the user. Return None if the secret keeps its current value."""
-    # Without any restriction to change, the command can only be meant to set a value.
-    value = _value(name, file, is_needed=is_new or not restrictions)
-    if value is None and sys.stdin.isatty() and _selects_value(config, name, restrictions):
-        return _prompted(name, may_keep=True) or None
-    return value
-
-
-def _print_outcome(name: str, secret: Any, value: str | None) -> None:
-    stdio.print_message(f"{name}: version {secret['version']}, for {scope_text(secret)}")
-    if secret.get("reach") == "no_repository":
-        note = f"note: no repository gets it until an admin runs `pistage secret set {name} --repo REPOSITORY`"
-        stdio.print_message(note, fg="yellow")
-    for finding in secret.get("warnings") or []:
-        stdio.print_message(findings.line(finding, name), fg="yellow")
-    if value is None:
-        return
-    if len(value.strip()) < limits.MASK_CHARS_MIN:
-        least = limits.MASK_CHARS_MIN
-        stdio.print_message(
-            f"note: the value is shorter than {least} characters, so it is not masked in logs", fg="yellow"
-        )
-    bare = strip_invisible(value)
-    if "\n" not in bare and bare != value:
-        stdio.print_message("note: the value has leading or trailing whitespace, which steps receive too", fg="yellow")
-
-
-def _rule_of_repositories(
+def _repository_restrictions(
     *,
     repositories: tuple[str, ...] = (),
     branches: tuple[str, ...] = (),
@@ -279,24 +249,55 @@ def _rule_of_repositories(
     return rule
 
 
-def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:
-    """Read a secret's value from a file, stdin or a prompt. Return None if no value is given and none is needed."""
-    if file is None and sys.stdin.isatty():
-        return _prompted(name) if is_needed else None
-    data = read_bytes(file or _STDIN)
+def _new_value(
+    config: Config[ClientConfig], name: str, file: Path | None, restrictions: dict[str, Any], *, is_new: bool
+) -> str | None:
+    """Get the value for `secret set` from a file, a pipe or a prompt. Return None if the secret keeps its value."""
+    # Without any restriction to change, the command can only be meant to set a value.
+    is_required = is_new or not restrictions
+    if file is not None:
+        return _require_value(_read_value(file))
+    if not sys.stdin.isatty():
+        piped = _read_value(_STDIN)
+        return _require_value(piped) if is_required else piped or None
+    if is_required:
+        return _prompt_for_value(name)
+    if _selects_value(config, name, restrictions):
+        return _ask_hidden(f"{name} (empty to change only the restrictions)") or None
+    return None
+
+
+def _read_value(file: Path) -> str:
+    """Read a secret's value from a file or stdin. Raise PistageError if it is not text."""
+    data = read_bytes(file)
     try:
-        value = decoded(data, file or _STDIN)
+        value = decoded(data, file)
     except PistageError as error:
         raise PistageError(error.code, error.message, hint=_NO_TEXT) from None
     if "\0" in value:
-        raise PistageError(
-            Code.INVALID, f"{display_name(file or _STDIN)} contains a NUL byte, so it is not text", hint=_NO_TEXT
-        )
+        raise PistageError(Code.INVALID, f"{display_name(file)} contains a NUL byte, so it is not text", hint=_NO_TEXT)
     if value.count("\n") == 1:  # a single line loses its line ending, whereas a longer file stays as it is
         value = value.removesuffix("\n").removesuffix("\r")
-    if not value and (is_needed or file is not None):
+    return value
+
+
+def _require_value(value: str) -> str:
+    if not value:
         raise PistageError(Code.USAGE, "the value is empty", hint="write it to standard input, or name a --file")
-    return value or None
+    return value
+
+
+def _prompt_for_value(name: str) -> str:
+    value = _ask_hidden(name)
+    if not value:
+        raise PistageError(Code.USAGE, "no value was entered", hint="the secret is unchanged")
+    return value
+
+
+def _ask_hidden(question: str) -> str:
+    import getpass
+
+    return getpass.getpass(f"{question}: ")
 
 
 def _selects_value(config: Config[ClientConfig], name: str, body: dict[str, Any]) -> bool:
@@ -314,14 +315,23 @@ def _selects_value(config: Config[ClientConfig], name: str, body: dict[str, Any]
     return len(values) > 1  # the repositories have their own values
 
 
-def _prompted(name: str, *, may_keep: bool = False) -> str:
-    """Ask for the value at a hidden prompt. With `may_keep`, the answer may be "", which keeps the current value."""
-    import getpass
-
-    value = getpass.getpass(f"{name}{' (empty to change only the restrictions)' if may_keep else ''}: ")
-    if not (value or may_keep):
-        raise PistageError(Code.USAGE, "no value was entered", hint="the secret is unchanged")
-    return value
+def _print_outcome(name: str, secret: Any, value: str | None) -> None:
+    stdio.print_message(f"{name}: version {secret['version']}, for {scope_text(secret)}")
+    if secret.get("reach") == "no_repository":
+        note = f"note: no repository gets it until an admin runs `pistage secret set {name} --repo REPOSITORY`"
+        stdio.print_message(note, fg="yellow")
+    for finding in secret.get("warnings") or []:
+        stdio.print_message(findings.line(finding, name), fg="yellow")
+    if value is None:
+        return
+    if len(value.strip()) < limits.MASK_CHARS_MIN:
+        least = limits.MASK_CHARS_MIN
+        stdio.print_message(
+            f"note: the value is shorter than {least} characters, so it is not masked in logs", fg="yellow"
+        )
+    bare = strip_invisible(value)
+    if "\n" not in bare and bare != value:
+        stdio.print_message("note: the value has leading or trailing whitespace, which steps receive too", fg="yellow")
 
 
 @secret_verb.command(

@@ -44,64 +44,23 @@ def offboarding_command(
         @options.client_options
         @functools.wraps(remove)
         def verb(
-            *, names: tuple[str, ...], heir: str | None, fmt: str, config: Config[ClientConfig], **flags: bool
+            *,
+            names: tuple[str, ...],
+            heir: str | None,
+            fmt: str,
+            config: Config[ClientConfig],
+            is_dry_run: bool,
+            is_sure: bool,
         ) -> None:
-            is_dry_run = flags["is_dry_run"]
-            is_sure = flags["is_sure"]
-            result: dict[str, list[Any]] = {"removed": [], "dependents": [], "transferred": []}
-
-            async def remove_all(client: Client) -> None:
-                for name in names:
-                    fetching = fetch_dependents(client, name)  # `_announce` awaits this, and handles its errors
-                    result["dependents"] += await _announce(
-                        name, fetching, heir, is_dry_run=is_dry_run, is_sure=is_sure
-                    )
-                    if not is_dry_run:
-                        transferred = await remove(client, name, heir)
-                        result["removed"].append(name)
-                        result["transferred"] += transferred
-                        print_renewed(transferred, fmt=fmt)
-
+            removal = _Removal(fetch_dependents, remove, heir=heir, fmt=fmt, is_dry_run=is_dry_run, is_sure=is_sure)
             try:
-                call_with_accounts(config, remove_all)
+                call_with_accounts(config, lambda client: removal.remove_all(client, names))
             finally:  # print even after an error, because new secrets cannot be fetched again
-                stdio.print_result(result, fmt=fmt)
+                stdio.print_result(removal.result, fmt=fmt)
 
         return verb
 
     return decorate
-
-
-async def _announce(
-    name: str, fetching: Awaitable[Sequence[UserDependent]], heir: str | None, *, is_dry_run: bool, is_sure: bool
-) -> Sequence[UserDependent]:
-    """Before a user is removed, print and return what depends on that user, such as triggers and tokens.
-
-    Raise PistageError if the administrator is asked to confirm the removal and declines.
-    """
-    try:
-        dependents = await fetching
-    except PistageError as error:
-        # Older masters cannot list dependents, so a plain removal goes on without the list. If the error instead means
-        # that the name is wrong, the removal itself reports that.
-        is_plain_removal = not is_dry_run and heir is None
-        if error.code is Code.NOT_FOUND and is_plain_removal:
-            return []
-        raise
-    for one in dependents:
-        fate = f"goes to {heir}" if heir and one["is_transferable"] else "will stop"
-        stdio.print_message(f"{name}: {_described(one)} {fate}", fg="yellow")
-    if heir is None and any(one["is_transferable"] for one in dependents):
-        stdio.print_message("--transfer-to USER transfers triggers and the tokens of service accounts")
-    if is_dry_run:
-        stdio.print_message(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
-        if heir is not None:
-            stdio.print_message(f"a dry run does not check that {heir} exists and has the required roles")
-        return dependents
-    must_confirm = bool(dependents) and not is_sure
-    if must_confirm and terminal.is_interactive() and not terminal.confirms(f"Remove {name}?"):
-        raise PistageError(Code.CONFLICT, f"{name} was not removed")
-    return dependents
 
 
 def print_renewed(transferred: Sequence[UserDependent], *, fmt: str = "table") -> None:
@@ -109,15 +68,88 @@ def print_renewed(transferred: Sequence[UserDependent], *, fmt: str = "table") -
 
     Afterwards, raise PistageError if any object could not be given a new secret.
     """
-    for one in transferred:
-        if "secret" in one and fmt == "table":
-            stdio.print_message(f"{_described(one)} has a new secret, which is not shown again:")
-            terminal.echo(terminal.one_line(f"{one['kind']} {one['project'] or '-'} {one['name']} {one['secret']}"))
-    failed = [f"{_described(one)}: {one['problem']}" for one in transferred if "problem" in one]
+    for dependent in transferred:
+        if "secret" in dependent and fmt == "table":
+            stdio.print_message(f"{_describe(dependent)} has a new secret, which is not shown again:")
+            terminal.echo(
+                terminal.one_line(
+                    f"{dependent['kind']} {dependent['project'] or '-'} {dependent['name']} {dependent['secret']}"
+                )
+            )
+    failed = [f"{_describe(dependent)}: {dependent['problem']}" for dependent in transferred if "problem" in dependent]
     if failed:
         raise PistageError(Code.CONFLICT, f"no new secret for {'; '.join(failed)}", hint="set each of them up again")
 
 
-def _described(one: UserDependent) -> str:
-    place = f" in {one['project']}" if one["project"] else ""
-    return f"the {one['kind'].replace('_', ' ')} {one['name']}{place}" + (f" ({one['url']})" if "url" in one else "")
+class _Removal:
+    """One execution of the command. `result` collects what it prints as JSON or YAML."""
+
+    def __init__(
+        self,
+        fetch_dependents: Callable[[Client, str], Awaitable[Sequence[UserDependent]]],
+        remove: Callable[..., Awaitable[Sequence[UserDependent]]],
+        *,
+        heir: str | None,
+        fmt: str,
+        is_dry_run: bool,
+        is_sure: bool,
+    ) -> None:
+        self._fetch_dependents = fetch_dependents
+        self._remove = remove
+        self._heir = heir
+        self._fmt = fmt
+        self._is_dry_run = is_dry_run
+        self._is_sure = is_sure
+        self.result: dict[str, list[Any]] = {"removed": [], "dependents": [], "transferred": []}
+
+    async def remove_all(self, client: Client, names: Sequence[str]) -> None:
+        """List the dependents of each user, and remove the user unless this is a dry run."""
+        for name in names:
+            dependents = await self._dependents_of(client, name)
+            self._print_dependents(name, dependents)
+            if self._is_dry_run:
+                self._print_dry_run_note(name, dependents)
+                self.result["dependents"] += dependents
+                continue
+            self._confirm(name, dependents)
+            self.result["dependents"] += dependents
+            transferred = await self._remove(client, name, self._heir)
+            self.result["removed"].append(name)
+            self.result["transferred"] += transferred
+            print_renewed(transferred, fmt=self._fmt)
+
+    async def _dependents_of(self, client: Client, name: str) -> Sequence[UserDependent]:
+        try:
+            return await self._fetch_dependents(client, name)
+        except PistageError as error:
+            # Older masters cannot list dependents, so a plain removal goes on without the list. If the error instead
+            # means that the name is wrong, the removal itself reports that.
+            is_plain_removal = not self._is_dry_run and self._heir is None
+            if error.code is Code.NOT_FOUND and is_plain_removal:
+                return []
+            raise
+
+    def _print_dependents(self, name: str, dependents: Sequence[UserDependent]) -> None:
+        for dependent in dependents:
+            fate = f"goes to {self._heir}" if self._heir and dependent["is_transferable"] else "will stop"
+            stdio.print_message(f"{name}: {_describe(dependent)} {fate}", fg="yellow")
+        if self._heir is None and any(dependent["is_transferable"] for dependent in dependents):
+            stdio.print_message("--transfer-to USER transfers triggers and the tokens of service accounts")
+
+    def _print_dry_run_note(self, name: str, dependents: Sequence[UserDependent]) -> None:
+        stdio.print_message(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
+        if self._heir is not None:
+            stdio.print_message(f"a dry run does not check that {self._heir} exists and has the required roles")
+
+    def _confirm(self, name: str, dependents: Sequence[UserDependent]) -> None:
+        """On a terminal, ask before removing a user who has dependents. Raise PistageError if the answer is no."""
+        must_confirm = bool(dependents) and not self._is_sure
+        if must_confirm and terminal.is_interactive() and not terminal.confirms(f"Remove {name}?"):
+            raise PistageError(Code.CONFLICT, f"{name} was not removed")
+
+
+def _describe(dependent: UserDependent) -> str:
+    place = f" in {dependent['project']}" if dependent["project"] else ""
+    return f"the {dependent['kind'].replace('_', ' ')} {dependent['name']}{place}" + (
+        f" ({dependent['url']})" if "url" in dependent else ""
+    )

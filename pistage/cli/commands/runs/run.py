@@ -5,10 +5,6 @@
 1. An option such as `--branch` selects a pushed commit, so a repository's pipeline is started on the cluster.
 2. The target is omitted or is a file in .pistage/, so files of the working tree run, locally or with `--remote`.
 3. Any other file, or a registered action, is submitted as it is. This may register triggers instead of starting a run.
-
-On each path, `more` holds the keys of the request that come from options, such as `with` and `only`. `ref` collects
-the options `--branch`, `--tag` and `--commit`. `choice.run` is the earlier run that `--like` reproduces, if any.
-`--like` implies `--fresh`, because a reused result would reproduce nothing.
 """
 
 from __future__ import annotations
@@ -43,6 +39,9 @@ if TYPE_CHECKING:
     from pistage.api_types.triggers import TriggerChange
     from pistage.cli.working_tree_runs import TreeFiles
     from pistage.client import Client, Run
+
+    #: Starts and follows the runs of a working tree, and returns the exit code.
+    _StartRuns = Callable[[FollowOptions], Coroutine[Any, Any, int]]
 
 _DECLINED = 3  # the same exit code as for a cancelled run
 
@@ -131,38 +130,38 @@ def run_verb(
     _log_if_verbose(verbose)
     inputs = pipeline_files.parameters(pairs, with_files)
     follow = follow.in_format(fmt)
-    more = pipeline_files.inputs_of(inputs, start_node, mounts) | _run_options(hold_s, is_fresh or bool(like), only)
-    git_ref = {key: value for key, value in ref.items() if value is not None}
+    option_keys = pipeline_files.inputs_of(inputs, start_node, mounts) | _run_options(hold_s, only, like, is_fresh)
+    git_ref = {key: value for key, value in ref.items() if value is not None}  # --branch, --tag and --commit
     if is_remote:
         _check_remote(target, config, ref=git_ref, has_mounts=bool(mounts), runtime=follow.runtime)
     elif repository is not None:
         raise PistageError(Code.USAGE, "--repo applies only to a remote run", hint="add --remote")
     tree = None if git_ref else tree_of(target)
     choice = choose_event(event, like, config, is_in_tree=tree is not None, is_draft=is_draft, labels=labels)
-    if is_untrusted or (choice.run and choice.run.get("is_untrusted")):
-        more["untrusted"] = True
-    if git_ref:
-        from pistage.cli.commands.repositories.manual_runs import run_and_follow
+    if is_untrusted or (choice.run and choice.run.get("is_untrusted")):  # `choice.run` is the run that --like names
+        option_keys["untrusted"] = True
 
-        return signals.run(run_and_follow(config, target or "", more | git_ref, follow))
+    if git_ref:
+        return _run_pushed_commit(config, target, option_keys | git_ref, follow)
+
     if tree is not None:
         files = _choose_files(tree, config, choice, has_options=bool(inputs or start_node or only), is_remote=is_remote)
         if is_remote:
-            from pistage.cli.commands.runs.remote_runs import run_remotely
-
-            start = partial(run_remotely, files, more, repository=repository)
+            start = _remote_starter(files, option_keys, repository)
         else:
             top, _file = tree
             # The run is local, so suggested commands, such as `pistage watch`, must bypass a configured server.
             follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
-            start = partial(_run_tree, top, files, more, must_ask=bool(event or like) and not is_confirmed)
+            must_ask = bool(event or like) and not is_confirmed
+            start = partial(_run_tree_locally, top, files, option_keys, must_ask=must_ask)
         # `follow.report` is set for JSON or YAML output. Without a target, several files may run, so that is a list.
-        return _as_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
+        return _run_and_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
+
     assert target is not None, "without a target, tree_of returns a tree or raises"
-    body = pipeline_files.submission(target, parameters={}, start_node=None) | more
-    again = _at_once(target, pairs, with_files, start_node, mounts)  # the same command line with --now
+    body = pipeline_files.submission(target, parameters={}, start_node=None) | option_keys
+    now_command = _at_once(target, pairs, with_files, start_node, mounts)  # the same command line with --now
     is_now = any((is_now, is_untrusted, is_fresh, hold_s, only))  # these options cannot be stored with a trigger
-    return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
+    return signals.run(_submit_and_follow(config, target, body, follow, now_command, is_now=is_now, fmt=fmt))
 
 
 def _log_if_verbose(verbose: int) -> None:
@@ -172,10 +171,22 @@ def _log_if_verbose(verbose: int) -> None:
         start_logging(verbose, quiet=True)
 
 
-def _run_options(hold_s: int | None, is_fresh: bool, only: Sequence[str]) -> dict[str, Any]:
+def _run_options(hold_s: int | None, only: Sequence[str], like: str | None, is_fresh: bool) -> dict[str, Any]:
     """Return the keys of a submission for those of the options that are set."""
-    keys = {"hold_s": hold_s, "fresh": is_fresh, "only": list(only)}
+    # --like implies --fresh, because a reused result would reproduce nothing.
+    keys = {"hold_s": hold_s, "fresh": is_fresh or bool(like), "only": list(only)}
     return {key: value for key, value in keys.items() if value}
+
+
+def _run_pushed_commit(
+    config: Config[ClientConfig], target: str | None, body: dict[str, Any], follow: FollowOptions
+) -> int:
+    from pistage.cli.commands.repositories.manual_runs import run_and_follow
+
+    return signals.run(run_and_follow(config, target or "", body, follow))
+
+
+# --- files of the working tree -----------------------------------------------------------------------------------
 
 
 def _check_remote(
@@ -223,12 +234,192 @@ def _choose_files(
     return chosen_files(*tree, config, has_options=has_options, choice=choice, is_remote=is_remote)
 
 
-def _as_list(start: Callable[[FollowOptions], Coroutine[Any, Any, int]], follow: FollowOptions, fmt: str) -> int:
+def _remote_starter(files: TreeFiles, option_keys: dict[str, Any], repository: str | None) -> _StartRuns:
+    from pistage.cli.commands.runs.remote_runs import run_remotely
+
+    return partial(run_remotely, files, option_keys, repository=repository)
+
+
+def _run_and_list(start: _StartRuns, follow: FollowOptions, fmt: str) -> int:
     """Call `start`, then print all the runs that it reported as one list. Return its exit code."""
     runs: list[Run] = []
     code = signals.run(start(replace(follow, report=runs.append)))
     stdio.print_value(runs, fmt=fmt)
     return code
+
+
+async def _run_tree_locally(
+    top: Path, files: TreeFiles, option_keys: dict[str, Any], follow: FollowOptions, *, must_ask: bool
+) -> int:
+    """Run the pipeline files in sequence, continuing after failures. Return the first nonzero exit code, or 0.
+
+    `top` is the root of the working tree. With `must_ask`, the user must first confirm deployments and use of secrets.
+    """
+    from pistage.cli.foreground import follow_or_detach
+    from pistage.cli.local.working_tree import body_of, with_name
+    from pistage.cli.working_tree_runs import check_reproduction, print_failed_files
+
+    open_paths = [one["source"] for one in option_keys.get("mounts", ())]
+    exit_codes = {}
+    lacks_secrets = False
+    async with connect(
+        files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
+    ) as connection:
+        require_detachable(connection, follow)
+        agent_dir = LocalDataDir(files.config.settings.data_dir).agent_dir
+        # Let the local agent use the working tree. This also gives the tree the name that `with_name` reads below.
+        open_tree(agent_dir, top)
+        bodies = {file: body_of(with_name(commit, agent_dir)) | option_keys for file, commit in files.commits.items()}
+        if len(bodies) > 1 or must_ask:
+            await _check_all_plans(connection.client, bodies, must_ask=must_ask)
+        for file, body in bodies.items():
+            with pipeline_files.naming_file_in_errors(file):
+                run = await connection.client.submit_run(body)
+            for finding in run.get("warnings") or []:
+                stdio.print_message(findings.line(finding, file), fg="yellow")
+                lacks_secrets |= finding["code"] == "no-secret"
+            exit_codes[file] = await follow_or_detach(connection, run, follow)
+            reproduces_earlier_run = files.choice.run is not None  # the option --like
+            if reproduces_earlier_run and exit_codes[file] == 0:
+                finished_run = await connection.client.fetch_run(run["id"])
+                exit_codes[file] = check_reproduction(files, finished_run, option_keys.get("only", ()))
+    code = print_failed_files(exit_codes)
+    if lacks_secrets:
+        stdio.print_message("incomplete: steps that need a missing secret were skipped; see the warnings", fg="yellow")
+    return code
+
+
+async def _check_all_plans(client: Client, bodies: Mapping[str, dict[str, Any]], *, must_ask: bool) -> None:
+    """Plan the request of each file, so that an error or a declined confirmation comes before any run starts."""
+    for file, body in bodies.items():
+        with pipeline_files.naming_file_in_errors(file):
+            planned = await client.plan(body)
+        if must_ask:
+            confirm_effects(planned["plan"])
+
+
+# --- other files, and actions ------------------------------------------------------------------------------------
+
+
+async def _submit_and_follow(
+    config: Config[ClientConfig],
+    target: str,
+    body: dict[str, Any],
+    follow: FollowOptions,
+    now_command: str,
+    *,
+    is_now: bool,
+    fmt: str,
+) -> int:
+    """Submit a file or action and follow its run, or report the triggers that it registered. Return the exit code.
+
+    `is_now` starts a run even if the pipeline has triggers. `now_command` is the command line that does that.
+    """
+    open_paths = [one["source"] for one in body.get("mounts", ())]
+    run_now_hint = _run_now_hint(target, now_command)
+    # `may_found` allows creating a local cluster if there is none yet. Steps may mount the `open_paths`.
+    async with connect(
+        config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
+    ) as connection:
+        require_detachable(connection, follow)
+        result: Run | Triggers | None
+        try:
+            with pipeline_files.naming_file_in_errors(target):
+                if connection.is_embedded and not is_now:
+                    _refuse_triggers(target, body, now_command)
+                connection.meanwhile(_load_screen)  # import the display's modules during the next request
+                client = connection.client
+                if is_now:
+                    result = await client.submit_run(body)
+                else:
+                    result = await _submit_with_confirmation(client, body, run_now_hint)
+        except PistageError as refusal:
+            result = await _start_repository_pipeline_instead(connection.client, body, refusal)
+        if result is None:  # the user declined to replace the existing triggers
+            stdio.print_message(f"nothing changed, and nothing ran; to run it now: {run_now_hint}")
+            return _DECLINED
+        warnings = result.warnings if isinstance(result, Triggers) else result.get("warnings") or []
+        for finding in warnings:
+            stdio.print_message(findings.line(finding, target), fg="yellow")
+        if isinstance(result, Triggers):
+            _print_triggers(result, run_now_hint, fmt)
+            return 0
+        from pistage.cli.foreground import follow_or_detach
+
+        return await follow_or_detach(connection, result, follow)
+
+
+async def _submit_with_confirmation(client: Client, body: dict[str, Any], run_now_hint: str) -> Run | Triggers | None:
+    """Submit a pipeline to the cluster, and return the new run.
+
+    If the pipeline has triggers, such as schedules, return the registered triggers instead. They replace the pipeline's
+    existing triggers.
+
+    On a terminal, the user must confirm the replacement in two cases: the request sets parameters, or the existing
+    triggers belong to another user. Return None if the user declines.
+    """
+    if not terminal.is_interactive():
+        return await client.submit(body)
+    try:  # this first request is refused, with a list of the changes, if it would replace any trigger
+        return await client.submit(body, may_replace=False)
+    except PistageError as refusal:
+        changes = cast("list[TriggerChange] | None", refusal.details.get("changes"))
+        if not changes:
+            raise
+    if body.get("with") or any(one["field"] == "owner" for one in changes):
+        from pistage.cli.screen.trigger_changes import print_changes
+
+        print_changes(changes, "this starts no run, but changes")
+        stdio.print_message(f"to run it once instead: {run_now_hint}")
+        if not terminal.confirms("Apply these changes to all future runs?"):
+            return None
+    return await client.submit(body)
+
+
+async def _start_repository_pipeline_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
+    """Start a repository's pipeline as a fallback when no registered action has the requested name.
+
+    The name must have the form REPOSITORY/PIPELINE. Return the new run.
+
+    `refusal` is the error from the failed request to run the action. That error is raised again unless it is "not
+    found" and the name refers to a repository.
+    """
+    if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
+        from pistage.cli.commands.repositories.manual_runs import start_repository_pipeline
+
+        rest = {key: value for key, value in body.items() if key != "action"}
+        run = await start_repository_pipeline(client, body["action"], rest)
+        if run is not None:
+            return run
+    raise refusal
+
+
+def _refuse_triggers(target: str, body: dict[str, Any], now_command: str) -> None:
+    """Raise PistageError `usage` for a schedule or an `after` trigger, which an embedded cluster cannot serve."""
+    from pistage.core.definition import lint_pipeline
+
+    found = lint_pipeline(body.get("definition", ""), actions=None)
+    if found.schedules or found.afters:
+        what = "has a schedule" if found.schedules else "runs after other runs"
+        raise PistageError(
+            Code.USAGE,
+            f"{target} {what}, but the embedded cluster stops when this command exits",
+            hint=f"run it once with: {now_command}; or start `pistage dev`, which keeps running",
+        )
+
+
+def _print_triggers(triggers: Triggers, run_now_hint: str, fmt: str) -> None:
+    from pistage.cli.commands.triggers import afters, schedules
+    from pistage.cli.screen.trigger_changes import print_changes
+
+    print_changes(triggers.changes)
+    # The hint must appear only once. If there are schedules, `schedules.print_registered` prints it. In that case,
+    # `afters.print_registered` gets an empty `again` and the target "-" (stdin), for which it prints no hint.
+    afters.print_registered(triggers.after, "-", again="" if triggers.schedules else run_now_hint, fmt=fmt)
+    schedules.print_registered(triggers.schedules, again=run_now_hint, fmt=fmt)
+    stdio.print_result(
+        {"schedules": list(triggers.schedules), "after": triggers.after, "changes": triggers.changes}, fmt=fmt
+    )
 
 
 def _at_once(
@@ -248,184 +439,14 @@ def _at_once(
     return shlex.join(words)
 
 
-async def _run(
-    config: Config[ClientConfig],
-    target: str,
-    body: dict[str, Any],
-    follow: FollowOptions,
-    *,
-    is_now: bool,
-    again: str,
-    fmt: str,
-) -> int:
-    """Submit a file or action and follow its run, or report the triggers that it registered. Return the exit code.
-
-    `is_now` starts a run even if the pipeline has triggers. `again` is the full command line that would do the same.
-    """
-    open_paths = [one["source"] for one in body.get("mounts", ())]
-    run_now_hint = _run_now_hint(target, again)
-    # `may_found` allows creating a local cluster if there is none yet. Steps may mount the `open_paths`.
-    async with connect(
-        config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
-    ) as connection:
-        require_detachable(connection, follow)
-        try:
-            with pipeline_files.naming_file_in_errors(target):
-                if connection.is_embedded and not is_now:
-                    _refuse_triggers(target, body, again)
-                connection.meanwhile(_load_screen)  # import the display's modules during the next request
-                client = connection.client
-                result = await (client.submit_run(body) if is_now else _submit(client, body, run_now_hint))
-        except PistageError as refusal:
-            result = await _start_instead(connection.client, body, refusal)
-        if result is None:  # the user declined to replace the existing triggers
-            stdio.print_message(f"nothing changed, and nothing ran; to run it now: {run_now_hint}")
-            return _DECLINED
-        warnings = result.warnings if isinstance(result, Triggers) else result.get("warnings") or []
-        for finding in warnings:
-            stdio.print_message(findings.line(finding, target), fg="yellow")
-        if isinstance(result, Triggers):
-            _print_triggers(result, run_now_hint, fmt)
-            return 0
-        from pistage.cli.foreground import follow_or_detach
-
-        return await follow_or_detach(connection, result, follow)
-
-
-def _run_now_hint(target: str, again: str) -> str:
-    """Return the command line `again` without its options, because an option may contain a secret."""
+def _run_now_hint(target: str, now_command: str) -> str:
+    """Return `now_command` without its options, because an option may contain a secret."""
     run_now_hint = _at_once(target, pairs=(), with_files=(), start_node=None, mounts=())
-    if run_now_hint != again:
+    if run_now_hint != now_command:
         run_now_hint += " (with the same options)"
     return run_now_hint
-
-
-def _print_triggers(triggers: Triggers, run_now_hint: str, fmt: str) -> None:
-    from pistage.cli.commands.triggers import afters, schedules
-    from pistage.cli.screen.trigger_changes import print_changes
-
-    print_changes(triggers.changes)
-    # The hint must appear only once. If there are schedules, `schedules.print_registered` prints it. In that case,
-    # `afters.print_registered` gets an empty `again` and the target "-" (stdin), for which it prints no hint.
-    afters.print_registered(triggers.after, "-", again="" if triggers.schedules else run_now_hint, fmt=fmt)
-    schedules.print_registered(triggers.schedules, again=run_now_hint, fmt=fmt)
-    stdio.print_result(
-        {"schedules": list(triggers.schedules), "after": triggers.after, "changes": triggers.changes}, fmt=fmt
-    )
-
-
-async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
-    """Start a repository's pipeline as a fallback when no registered action has the requested name.
-
-    The name must have the form REPOSITORY/PIPELINE. Return the new run.
-
-    `refusal` is the error from the failed request to run the action. That error is raised again unless it is "not
-    found" and the name refers to a repository.
-    """
-    if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
-        from pistage.cli.commands.repositories.manual_runs import start_repository_pipeline
-
-        rest = {key: value for key, value in body.items() if key != "action"}
-        run = await start_repository_pipeline(client, body["action"], rest)
-        if run is not None:
-            return run
-    raise refusal
-
-
-async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Triggers | None:
-    """Submit a pipeline to the cluster, and return the new run.
-
-    If the pipeline has triggers, such as schedules, return the registered triggers instead. They replace the pipeline's
-    existing triggers.
-
-    On a terminal, the user must confirm the replacement in two cases: the request sets parameters, or the existing
-    triggers belong to another user. Return None if the user declines. `again` is the result of `_run_now_hint`.
-    """
-    if not terminal.is_interactive():
-        return await client.submit(body)
-    try:  # this first request is refused, with a list of the changes, if it would replace any trigger
-        return await client.submit(body, may_replace=False)
-    except PistageError as refusal:
-        changes = cast("list[TriggerChange] | None", refusal.details.get("changes"))
-        if not changes:
-            raise
-    if body.get("with") or any(one["field"] == "owner" for one in changes):
-        from pistage.cli.screen.trigger_changes import print_changes
-
-        print_changes(changes, "this starts no run, but changes")
-        stdio.print_message(f"to run it once instead: {again}")
-        if not terminal.confirms("Apply these changes to all future runs?"):
-            return None
-    return await client.submit(body)
-
-
-async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: FollowOptions, *, must_ask: bool) -> int:
-    """Run the pipeline files in sequence, continuing after failures. Return the first nonzero exit code, or 0.
-
-    `top` is the root of the working tree. With `must_ask`, the user must first confirm deployments and use of secrets.
-    """
-    from pistage.cli.foreground import follow_or_detach
-    from pistage.cli.local.working_tree import body_of, with_name
-    from pistage.cli.working_tree_runs import check_reproduction, print_failed_files
-
-    open_paths = [one["source"] for one in more.get("mounts", ())]
-    codes = {}
-    lacks_secrets = False
-    async with connect(
-        files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
-    ) as connection:
-        require_detachable(connection, follow)
-        agent_dir = LocalDataDir(files.config.settings.data_dir).agent_dir
-        # Let the local agent use the working tree. This also gives the tree the name that `with_name` reads below.
-        open_tree(agent_dir, top)
-        bodies = {file: body_of(with_name(commit, agent_dir)) | more for file, commit in files.commits.items()}
-        if len(bodies) > 1 or must_ask:
-            await _check_all_plans(connection.client, bodies, must_ask=must_ask)
-        for file, body in bodies.items():
-            with pipeline_files.naming_file_in_errors(file):
-                run = await connection.client.submit_run(body)
-            for finding in run.get("warnings") or []:
-                stdio.print_message(findings.line(finding, file), fg="yellow")
-                lacks_secrets |= finding["code"] == "no-secret"
-            codes[file] = await follow_or_detach(connection, run, follow)
-            reproduces_earlier_run = files.choice.run is not None  # the option --like
-            if reproduces_earlier_run and codes[file] == 0:
-                codes[file] = check_reproduction(
-                    files, await connection.client.fetch_run(run["id"]), more.get("only", ())
-                )
-    code = print_failed_files(codes)
-    if lacks_secrets:
-        stdio.print_message("incomplete: steps that need a missing secret were skipped; see the warnings", fg="yellow")
-    return code
-
-
-async def _check_all_plans(client: Client, bodies: Mapping[str, dict[str, Any]], *, must_ask: bool) -> None:
-    """Plan the request of each file, so that an error or a declined confirmation comes before any run starts."""
-    for file, body in bodies.items():
-        with pipeline_files.naming_file_in_errors(file):
-            planned = await client.plan(body)
-        if must_ask:
-            confirm_effects(planned["plan"])
 
 
 def _load_screen() -> None:
     """Import the modules that display the run, so that the import overlaps with the request that starts it."""
     import pistage.cli.foreground  # noqa: F401
-
-
-def _refuse_triggers(target: str, body: dict[str, Any], again: str) -> None:
-    """Raise PistageError `usage` if the pipeline has a schedule or an `after` trigger, which an embedded cluster cannot
-    serve.
-
-    `again` is the command line that the error suggests for running the pipeline once.
-    """
-    from pistage.core.definition import lint_pipeline
-
-    found = lint_pipeline(body.get("definition", ""), actions=None)
-    if found.schedules or found.afters:
-        what = "has a schedule" if found.schedules else "runs after other runs"
-        raise PistageError(
-            Code.USAGE,
-            f"{target} {what}, but the embedded cluster stops when this command exits",
-            hint=f"run it once with: {again}; or start `pistage dev`, which keeps running",
-        )

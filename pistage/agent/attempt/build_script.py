@@ -2,6 +2,9 @@
 
 The script's container reaches the private engine and holds the registry logins. A pipeline's strings therefore appear
 in it only as quoted values of `--option=`, and never as its variables.
+
+The script is assembled from parts that communicate through shell variables. `$context` and `$dockerfile` are the paths
+from the pipeline, and `$digest` and `$image` become the step's outputs.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ CLIENT_VARIABLES: Final = {
     "BUILDKIT_NO_CLIENT_TOKEN": "1",
 }
 # The logins are in this container's file system, so a symbolic link must not lead the builder out of the workspace.
-_CHECKS: Final = f"""\
+_CHECKS: Final = f"""
 fail() {{ printf 'ERROR: %s\\n' "$1" >&2; exit 1; }}
 [ -d "$context" ] || fail "there is no directory $context: set 'context'"
 [ -f "$dockerfile" ] || fail "there is no file $dockerfile: set 'dockerfile' or 'context'"
@@ -43,28 +46,28 @@ for path in "$context" "$dockerfile" "${{dockerfile%/*}}"; do
 done
 mkdir -p "$DOCKER_CONFIG"
 [ -z "${{LOGINS:-}}" ] || ln -sf "$LOGINS" "$DOCKER_CONFIG/config.json"
-"""
+""".strip()
 # A Dockerfile's COPY keeps file modes, so a world-writable checkout is built from a copy without those permissions.
 # The original must stay writable for the users of other steps.
-_COPY_CONTEXT: Final = """\
-rm -rf /tmp/pistage-context; umask 022; cp -RP "$context/." /tmp/pistage-context; context=/tmp/pistage-context
-"""
+_COPY_CONTEXT: Final = (
+    'rm -rf /tmp/pistage-context; umask 022; cp -RP "$context/." /tmp/pistage-context; context=/tmp/pistage-context'
+)
 # Sets $built to the digest in Buildx's metadata file, and $digest to the digest that the step reports.
 _READ_DIGEST: Final = r"""
 built=$(sed -n 's/^ *"containerimage.digest": "\(sha256:[0-9a-f]*\)".*/\1/p' "$DOCKER_CONFIG/result")
 [ -n "$built" ] || fail "the builder reported no digest"
 [ -z "${KEPT_DIGEST:-}" ] || echo "the image is unchanged, so it keeps its earlier digest"
 digest=${KEPT_DIGEST:-$built}
-"""
+""".strip()
 # Names an unpushed image. Its tag is $IMAGE_OWNER followed by the digest without "sha256:".
-_TAG: Final = f'image={BUILT_REPOSITORY}:$IMAGE_OWNER${{digest#*:}}; docker image tag "$built" "$image"'
+_NAME_UNPUSHED_IMAGE: Final = f'image={BUILT_REPOSITORY}:$IMAGE_OWNER${{digest#*:}}; docker image tag "$built" "$image"'
 # `put DIRECTORY NAME VALUE` writes one output or exported variable. It does nothing if DIRECTORY is empty.
-_OUTPUTS: Final = """
+_WRITE_OUTPUTS: Final = """
 put() { [ -z "$1" ] || printf %s "$3" >"$1/$2"; }
 put "$PISTAGE_OUTPUTS" image "$image"; put "$PISTAGE_OUTPUTS" digest "$digest"
 put "$PISTAGE_ENV" BUILD_IMAGE "$image"; put "$PISTAGE_ENV" BUILD_DIGEST "$digest"
 printf 'image: %s\\n' "${image:-$digest}"
-"""
+""".strip()
 
 
 def build_script(
@@ -80,18 +83,19 @@ def build_script(
     The caller may set two more variables. $LAYER_FLAGS holds further flags for Buildx. If $KEPT_DIGEST is set, the
     script builds nothing, and writes the outputs of its last build again with that digest.
     """
-    words = ["${LAYER_FLAGS:-}", *map(shlex.quote, _flags(options, agent_env)), *_secret_flags(options)]
-    pushed_name = shlex.quote(f"{repository}@") + "$digest" if repository else ""
-    name_image = f"image={pushed_name}" if options.pushes else _TAG
-    print_note = shlex.join(["echo", note]) if note else ""
-    set_paths = f"context={shlex.quote(options.context)} dockerfile={shlex.quote(options.dockerfile)}\n"
-    build_unless_kept = (
-        'if [ -z "${KEPT_DIGEST:-}" ]; then\n'
-        f"{_COPY_CONTEXT if is_open else ''}"
-        f'docker buildx build {" ".join(words)} --metadata-file="$DOCKER_CONFIG/result" --file="$dockerfile" "$context"'
-        "\nfi"
-    )
-    return set_paths + _CHECKS + build_unless_kept + _READ_DIGEST + name_image + _OUTPUTS + print_note
+    parts = [
+        f"context={shlex.quote(options.context)} dockerfile={shlex.quote(options.dockerfile)}",
+        _CHECKS,
+        'if [ -z "${KEPT_DIGEST:-}" ]; then',
+        *([_COPY_CONTEXT] if is_open else []),
+        _build_command(options, agent_env),
+        "fi",
+        _READ_DIGEST,
+        _name_pushed_image(repository) if options.pushes else _NAME_UNPUSHED_IMAGE,
+        _WRITE_OUTPUTS,
+        shlex.join(["echo", note]) if note else "",
+    ]
+    return "\n".join(parts)
 
 
 def secret_files(options: BuildOptions) -> dict[str, str]:
@@ -99,10 +103,34 @@ def secret_files(options: BuildOptions) -> dict[str, str]:
 
     `SECRET_0`, `SECRET_1` and so on are the build's secrets. `LOGINS` is Docker's config.json with the registry logins.
     """
-    files = {f"SECRET_{at}": value for at, value in enumerate(options.secrets.values())}
-    pairs = {address_of(registry): f"{one.username}:{one.password}" for registry, one in options.logins.items()}
-    auths = {address: {"auth": b64encode(pair.encode()).decode()} for address, pair in pairs.items()}
-    return files | ({"LOGINS": json.dumps({"auths": auths})} if auths else {})
+    files = {f"SECRET_{index}": value for index, value in enumerate(options.secrets.values())}
+    auths = {}
+    for registry, login in options.logins.items():
+        credentials = f"{login.username}:{login.password}"
+        auths[address_of(registry)] = {"auth": b64encode(credentials.encode()).decode()}
+    if auths:
+        files["LOGINS"] = json.dumps({"auths": auths})
+    return files
+
+
+def _build_command(options: BuildOptions, agent_env: Mapping[str, str]) -> str:
+    words = [
+        "docker buildx build",
+        "${LAYER_FLAGS:-}",
+        *map(shlex.quote, _flags(options, agent_env)),
+        *_secret_flags(options),
+        '--metadata-file="$DOCKER_CONFIG/result"',
+        '--file="$dockerfile"',
+        '"$context"',
+    ]
+    return " ".join(words)
+
+
+def _name_pushed_image(repository: str) -> str:
+    """Return the command that sets $image to REPOSITORY@DIGEST, or to "" if there is no repository."""
+    if not repository:
+        return "image="
+    return "image=" + shlex.quote(f"{repository}@") + "$digest"
 
 
 def _secret_flags(options: BuildOptions) -> Iterator[str]:

@@ -1,89 +1,69 @@
-"""Step caches: restored before a step, and stored afterwards if the step changed them.
+"""Restores a step's cache before the step, and stores it afterwards if the step has changed it.
 
-Cache errors become warnings and never fail a step.
+A stored cache is a "bundle": a set of files that the masters keep under one name. It is looked up by the cache's `key`
+and by a hash of its paths and of its `files`, such as a lock file. A hit is exact if both match, and partial if the
+`files` differ. After an exact hit, a fingerprint of the restored files shows whether the step has changed them.
 
-A cache is looked up by its `key` and a `files_hash`, which covers its paths and the contents of its `files`. A hit is
-exact if both match, and partial if the `files` differ. After an exact hit, a fingerprint of the restored files shows
-whether the step has changed them.
+A bundle is normally copied into the step's file system. If it lies in the workspace and the agent has used it before,
+the agent unpacks it once and mounts that copy instead; see `MountedTrees`.
 
-A stored cache is a "bundle": a set of files that the masters keep under one name. The "journal" is the agent's record
-of the attempt, which survives a restart of the agent.
-
-A cache is restored in one of two ways:
-
-- It is copied. `FileTransfers.put` downloads a bundle, translates each path with its argument `placed`, and passes the
-  files to `_Places.write`. With `is_kept`, a transfer also keeps its data on the agent's disk.
-- It is mounted, if it is in the workspace and the agent has used it before. The agent unpacks the bundle once, into a
-  "tree" in the lower layer of the workspace's overlay. Mounting moves the tree's directories into the workspace.
-
-`StepMounts` is about other mounts: the step's volumes and bind mounts. Their files may be credentials, so a cache
-leaves them out unless its paths name them explicitly.
-
-A cache may contain old test and coverage "reports". They are recorded, so that they do not count as this attempt's.
-
-Paths in the step's file system are written without the leading slash, as in `workspace/node_modules`.
+The result of each lookup goes into the attempt's journal, so that it survives a restart of the agent. Cache errors
+become warnings and never fail a step.
 """
 
 from __future__ import annotations
 
-import asyncio
-import hashlib
 import posixpath
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
+from pistage.agent.attempt.cached_files import (
+    HOME_PREFIX,
+    WHOLE_WORKSPACE,
+    WORKSPACE_PATH,
+    CachedFiles,
+    OtherPathsError,
+)
 from pistage.agent.attempt.changing_files import store_when_stable
-from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.mounted_trees import MountedTrees
 from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
-from pistage.agent.files.chunking import block_lengths
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
 from pistage.agent.files.unpacked_trees import UnpackedTree
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
-from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree, display_path, fingerprint_of
-from pistage.agent.runtimes.common.linked_paths import LinkedTree, named_by, way_to
-from pistage.background import run_concurrently, run_in_thread
+from pistage.agent.runtimes.common.file_trees import fingerprint_of
+from pistage.background import run_in_thread
 from pistage.core.attempt_events import Accepted, AttemptEvent, CacheStored
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.artifacts_and_caches import Cache
-from pistage.core.plans.plan import FailureClass, Step
+from pistage.core.plans.plan import Step
 from pistage.core.values.sizes import size_text
 from pistage.value import Frozen, replace
-from pistage.wire import Assign, now_ms, pack_value
+from pistage.wire import now_ms
 from pistage.wire.bundles import BundleEntry, FileKind
 from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest
 
-_BEFORE_KEY: Final = "cache:"  # journal key prefix: the state of a step's cache before the step ran
+_LOOKUP_KEY: Final = "cache:"  # journal key prefix: a step's `_Lookup`
 _REPORTS_KEY: Final = "cached-reports:"  # journal key prefix: the reports that a step's cache has restored
-_HOME: Final = "~"
-_PATHS_DIGEST_CHARS: Final = 16
-_WORKSPACE_PATH: Final = WORKSPACE[1:]
-_WHOLE_WORKSPACE: Final = Selection([_WORKSPACE_PATH])
 
 
-class _Before(Frozen, kw_only=False):
-    """Records what was restored from a step's cache, to decide after the step whether to save it again.
+class _Lookup(Frozen):
+    """The result of looking up a step's cache. After the step, it decides whether the cache is stored again."""
 
-    `files_hash` joins the digest of the cache's paths and the hash of the files listed in its `files` key. `stored` is
-    the restored cache entry, or None on a cache miss.
-    """
-
-    files_hash: str
-    stored: StoredBundle | None = None
+    files_hash: str  # "DIGEST OF THE PATHS:HASH OF THE `files`"
+    bundle: StoredBundle | None = None  # the restored cache, or None for a miss
     is_exact: bool = False
-    seen: str = ""  # the fingerprint of the restored files, as seen before the step
+    fingerprint: str = ""  # of the restored files, before the step ran
 
 
 def cache_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
     """Return $PISTAGE_CACHE_HIT for a step with a cache."""
-    before = _before_in(entry, step)
+    lookup = _read_lookup(entry, step)
     if step.cache is None:
         return {}
-    is_hit = before is not None and before.is_exact
+    is_hit = lookup is not None and lookup.is_exact
     return {"PISTAGE_CACHE_HIT": "true" if is_hit else "false"}
 
 
@@ -109,7 +89,7 @@ class StepCaches:
         self._mounted = mounted or MountedTrees(entry, executor, transfers, trees=None)  # never mounts
         self._entry = entry
         # The fields that identify the attempt in each request and event.
-        self._about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
+        self._attempt_fields: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
         self._executor = executor
         self._transfers = transfers
         self._warnings = remarks
@@ -117,126 +97,58 @@ class StepCaches:
 
     async def put_back(self, step: Step, home: str = "") -> None:
         """Restore the step's cache. Call this before the step starts."""
-        if step.cache is None or self._entry.read(_BEFORE_KEY + step.id) is not None:
+        if step.cache is None or self._entry.read(_LOOKUP_KEY + step.id) is not None:
             return  # there is no cache, or the journal shows that it was already looked up
-        # An error leaves these two as far as they have got. Once `before` is set, the cache can still be stored after
-        # the step, even if the restore fails.
-        before: _Before | None = None
-        places: _Places | None = None
         try:
-            places = await _Places.of(self._entry.assign, step, await self._executor.files_of(step), home)
-            files_hash = f"{places.digest}:{await places.hash_of(step.cache)}"
-            before = _Before(files_hash)  # a miss, until the cache is restored
-            found = await self._find(step.cache, before.files_hash, places)
-            if found is not None and (found.is_exact or not step.cache.is_exact_only):
-                with suppress(_OtherPathsError):  # a cache of other paths counts as a miss
-                    bundle = await self._restore(step, found.bundle, places)
-                    if places.is_in_workspace:
-                        self._mounted.note_cache(step.cache.key, bundle)  # so that it is mounted the next time
-                    restored_fingerprint = places.written
-                    before = replace(before, stored=bundle, is_exact=found.is_exact, seen=restored_fingerprint)
-                    await self._record_restored_reports(step, places.restored)
+            cached = await self._cached_files(step, home)
+            files_hash = f"{cached.paths_digest}:{await cached.hash_key_files(step.cache)}"
         except ExecutionError as error:
-            self._warnings.add(f"the cache {step.cache.key} was not restored: {error.reason}")
-            if places is not None and places.is_writing:
-                # The restore may have left a truncated file, which must not reach other runs. Skipping `_record_before`
-                # makes sure that `store` does not save this cache.
-                return
-        if before is not None:  # recorded last, so that an interrupted restore is repeated
-            self._record_before(step, before)
+            self._warn_not_restored(step.cache, error)
+            return  # without a recorded lookup, `store` does nothing
 
-    async def _find(self, cache: Cache, files_hash: str, places: _Places) -> FoundCache | None:
-        """Find the cache to restore. Prefer a cache that this attempt has saved, since it was made from this commit."""
-        for saved in reversed(self._saved()):
-            if (saved.key, saved.files_hash) == (cache.key, files_hash):
-                return FoundCache(bundle=saved.bundle, is_exact=True)
-        # `skips_concurrent` excludes the caches that other runs have saved since this attempt was assigned. They may be
-        # newer than the checkout, so that a tool would take an outdated build in the workspace for up to date.
-        wanted = CacheRequest(
-            **self._about, key=cache.key, files_hash=files_hash, skips_concurrent=places.reaches_workspace
-        )
-        return await self._transfers.cache(wanted)
-
-    def _saved(self) -> list[CacheStored]:
-        return [event for event in self._entry.events if isinstance(event, CacheStored)]
-
-    async def _restore(self, step: Step, bundle: str, places: _Places) -> StoredBundle:
-        """Mount or copy a cache, and set `places.written` to the fingerprint of its files.
-
-        Unless this attempt has saved the cache, its files become older than the attempt.
-        """
-        if any(saved.bundle == bundle for saved in self._saved()):
-            return await self._transfers.put(bundle, places, placed=places.located, is_kept=True)
-        # Restored files are dated before the second in which the attempt was accepted. That makes them older than the
-        # checkout and the artifacts, which arrive later.
-        accepted_s = next(event.at for event in self._entry.events if isinstance(event, Accepted)) // 1000
-        if (mounted := await self._mount(step, bundle, places, accepted_s)) is not None:
-            return mounted
-        return await self._transfers.put(bundle, places, placed=places.located, is_kept=True, before_s=accepted_s)
-
-    async def _mount(self, step: Step, bundle: str, places: _Places, accepted_s: int) -> StoredBundle | None:
-        """Try to mount a cache, with the same effect on `places` as writing it. Return None if it must be copied.
-
-        `MountedTrees.provide` calls `unpack` to fill an unpacked copy of the cache, and `before_move` before it moves
-        that copy's files into the workspace.
-        """
-
-        async def unpack(tree: UnpackedTree) -> None:
-            await self._transfers.put(bundle, tree, placed=places.checked_location, is_kept=True, before_s=accepted_s)
-            tree.cache_fingerprint = await tree.fingerprint(_WHOLE_WORKSPACE)
-
-        async def before_move(tree: UnpackedTree) -> None:
-            places.is_writing = True
-            if (reports := self._report_paths()) is not None:
-                await self._record_restored_reports(step, (await tree.find(reports)).entries)
-
-        if not (places.is_in_workspace and self._mounted.wants_cache(bundle)):
-            return None
-        files = await self._executor.files_of(step)
-        # Where the files of a bundle go depends on the cached paths and on the home directory.
-        tree_key = (places.digest, places.located(f"{_HOME}/"))
-        provided = await self._mounted.provide(
-            bundle, tree_key, unpack, files, top=_WORKSPACE_PATH, before_s=accepted_s, before_move=before_move
-        )
-        if provided is None:
-            return None
-        tree, moves = provided
-        root = await self._transfers.read_root(bundle, is_kept=True)
-        places.written = tree.cache_fingerprint
-        renamed = await files.look_at([tree.prefix + path for path in moves.renamed])
-        # Renaming a file gives it a new change time (ctime), whereas renaming its directory does not. The fingerprint
-        # covers change times, so it must be computed again if any single file was renamed.
-        changed = {one.path: one for one in renamed if one.kind is FileKind.FILE}
-        if changed:
-            entries = (await tree.find(_WHOLE_WORKSPACE)).entries
-            places.written = await run_in_thread(fingerprint_of, (changed.get(one.path, one) for one in entries))
-        places.is_writing = False
-        return StoredBundle(bundle, root.files, root.size)
+        lookup = _Lookup(files_hash=files_hash)  # a miss, until the cache is restored
+        try:
+            found = await self._find(step.cache, files_hash, cached)
+            if found is not None and (found.is_exact or not step.cache.is_exact_only):
+                bundle = await self._restore(step, found.bundle, cached)
+                if cached.is_all_in_workspace:
+                    self._mounted.note_cache(step.cache.key, bundle)  # so that it is mounted the next time
+                lookup = replace(
+                    lookup, bundle=bundle, is_exact=found.is_exact, fingerprint=cached.restored_fingerprint
+                )
+                await self._record_restored_reports(step, cached.restored_entries)
+        except OtherPathsError:
+            pass  # a cache of other paths counts as a miss
+        except ExecutionError as error:
+            self._warn_not_restored(step.cache, error)
+            if cached.is_partly_restored:
+                return  # a file may be truncated, so `store` must not pass this cache on to other runs
+        _write_lookup(self._entry, step, lookup)  # recorded last, so that an interrupted restore is repeated
 
     def note_of(self, step: Step) -> str:
         """Return a user-facing note on the cache hit or miss, or "" if the step has no cache."""
-        before = _before_in(self._entry, step)
-        if step.cache is None or before is None:
+        lookup = _read_lookup(self._entry, step)
+        if step.cache is None or lookup is None:
             return ""
-        if before.stored is None:
+        if lookup.bundle is None:
             return f"cache {step.cache.key}: miss"
-        files = before.stored.files
-        how = "hit" if before.is_exact else "partial hit: its `files` differ"
+        files = lookup.bundle.files
+        how = "hit" if lookup.is_exact else "partial hit: its `files` differ"
         noun = "file" if files == 1 else "files"
-        return f"cache {step.cache.key}: {how}, {files:,} {noun}, {size_text(before.stored.size)}"
+        return f"cache {step.cache.key}: {how}, {files:,} {noun}, {size_text(lookup.bundle.size)}"
 
     async def store(self, step: Step, home: str = "") -> None:
         """Store the step's cache if the step changed it. Call this after the step has succeeded."""
-        before = _before_in(self._entry, step)
-        if step.cache is None or before is None:
+        lookup = _read_lookup(self._entry, step)
+        if step.cache is None or lookup is None:
             return
         try:
-            places = await _Places.of(self._entry.assign, step, await self._executor.files_of(step), home)
-            if before.is_exact and await places.fingerprint(places.selection) == before.seen:
+            cached = await self._cached_files(step, home)
+            if lookup.is_exact and await cached.fingerprint(cached.selection) == lookup.fingerprint:
                 return
-            store = partial(self._store, step.cache, places, before)
+            store = partial(self._store, step.cache, cached, lookup)
             # `settle` decides what to store for a file that keeps changing during the upload. None omits the file.
-            changing = await store_when_stable(places.all, store, settle=lambda *_: None)
+            changing = await store_when_stable(cached.list_entries, store, settle=lambda *_: None)
             if changing:
                 self._warnings.add(
                     f"the cache {step.cache.key} omits files that keep changing: {abbreviate_names(changing)}"
@@ -244,7 +156,84 @@ class StepCaches:
         except ExecutionError as error:
             self._warnings.add(f"the cache {step.cache.key} was not stored: {error.reason}")
 
-    async def _store(self, cache: Cache, places: _Places, before: _Before, entries: Sequence[BundleEntry]) -> None:
+    async def _cached_files(self, step: Step, home: str) -> CachedFiles:
+        return await CachedFiles.of_step(self._entry.assign, step, await self._executor.files_of(step), home)
+
+    def _warn_not_restored(self, cache: Cache, error: ExecutionError) -> None:
+        self._warnings.add(f"the cache {cache.key} was not restored: {error.reason}")
+
+    async def _find(self, cache: Cache, files_hash: str, cached: CachedFiles) -> FoundCache | None:
+        """Find the cache to restore. Prefer a cache that this attempt has saved, since it was made from this commit."""
+        for saved in reversed(self._stored_by_attempt()):
+            if (saved.key, saved.files_hash) == (cache.key, files_hash):
+                return FoundCache(bundle=saved.bundle, is_exact=True)
+        # `skips_concurrent` excludes the caches that other runs have saved since this attempt was assigned. They may be
+        # newer than the checkout, so that a tool would take an outdated build in the workspace for up to date.
+        wanted = CacheRequest(
+            **self._attempt_fields, key=cache.key, files_hash=files_hash, skips_concurrent=cached.is_any_in_workspace
+        )
+        return await self._transfers.cache(wanted)
+
+    def _stored_by_attempt(self) -> list[CacheStored]:
+        return [event for event in self._entry.events if isinstance(event, CacheStored)]
+
+    async def _restore(self, step: Step, bundle: str, cached: CachedFiles) -> StoredBundle:
+        """Mount or copy a cache, and set `cached.restored_fingerprint` to the fingerprint of its files.
+
+        Unless this attempt has saved the cache, its files become older than the attempt.
+        """
+        if any(saved.bundle == bundle for saved in self._stored_by_attempt()):
+            return await self._transfers.put(bundle, cached, placed=cached.path_in_step, is_kept=True)
+        # Restored files are dated before the second in which the attempt was accepted. That makes them older than the
+        # checkout and the artifacts, which arrive later.
+        accepted_s = next(event.at for event in self._entry.events if isinstance(event, Accepted)) // 1000
+        if (mounted := await self._mount(step, bundle, cached, accepted_s)) is not None:
+            return mounted
+        return await self._transfers.put(bundle, cached, placed=cached.path_in_step, is_kept=True, before_s=accepted_s)
+
+    async def _mount(self, step: Step, bundle: str, cached: CachedFiles, accepted_s: int) -> StoredBundle | None:
+        """Try to mount a cache, with the same effect on `cached` as writing it. Return None if it must be copied.
+
+        `MountedTrees.provide` calls `unpack` to fill an unpacked copy of the cache, and `before_move` before it moves
+        that copy's files into the workspace.
+        """
+
+        async def unpack(tree: UnpackedTree) -> None:
+            await self._transfers.put(
+                bundle, tree, placed=cached.checked_path_in_step, is_kept=True, before_s=accepted_s
+            )
+            tree.cache_fingerprint = await tree.fingerprint(WHOLE_WORKSPACE)
+
+        async def before_move(tree: UnpackedTree) -> None:
+            cached.is_partly_restored = True
+            if (reports := self._report_paths()) is not None:
+                await self._record_restored_reports(step, (await tree.find(reports)).entries)
+
+        if not (cached.is_all_in_workspace and self._mounted.wants_cache(bundle)):
+            return None
+        files = await self._executor.files_of(step)
+        # Where the files of a bundle go depends on the cached paths and on the home directory.
+        tree_key = (cached.paths_digest, cached.path_in_step(HOME_PREFIX))
+        provided = await self._mounted.provide(
+            bundle, tree_key, unpack, files, top=WORKSPACE_PATH, before_s=accepted_s, before_move=before_move
+        )
+        if provided is None:
+            return None
+        tree, moves = provided
+        root = await self._transfers.read_root(bundle, is_kept=True)
+        cached.restored_fingerprint = tree.cache_fingerprint
+        renamed = await files.look_at([tree.prefix + path for path in moves.renamed])
+        # Renaming a file gives it a new change time (ctime), whereas renaming its directory does not. The fingerprint
+        # covers change times, so it must be computed again if any single file was renamed.
+        renamed_files = {entry.path: entry for entry in renamed if entry.kind is FileKind.FILE}
+        if renamed_files:
+            unpacked = (await tree.find(WHOLE_WORKSPACE)).entries
+            in_workspace = (renamed_files.get(entry.path, entry) for entry in unpacked)
+            cached.restored_fingerprint = await run_in_thread(fingerprint_of, in_workspace)
+        cached.is_partly_restored = False
+        return StoredBundle(bundle, root.files, root.size)
+
+    async def _store(self, cache: Cache, cached: CachedFiles, lookup: _Lookup, entries: Sequence[BundleEntry]) -> None:
         files = [entry for entry in entries if entry.kind is not FileKind.DIRECTORY]
         if not files:
             self._warnings.add(
@@ -253,26 +242,26 @@ class StepCaches:
             return
         # `store` has already compared fingerprints. But if a cached path leads through a symbolic link, only the
         # listing in `entries` shows that its files are unchanged.
-        if before.is_exact and await run_in_thread(fingerprint_of, entries) == before.seen:
+        if lookup.is_exact and await run_in_thread(fingerprint_of, entries) == lookup.fingerprint:
             return
         size = sum(entry.size for entry in files)
-        announcement = UploadRequest(**self._about, size=size, files=len(files))
+        announcement = UploadRequest(**self._attempt_fields, size=size, files=len(files))
         # `is_cut_by_path` splits the data into blocks by the files' paths, so that later versions upload less.
         stored = await self._transfers.send(
-            places, entries, named=places.named, is_kept=True, is_cut_by_path=True, announcement=announcement
+            cached, entries, named=cached.path_in_bundle, is_kept=True, is_cut_by_path=True, announcement=announcement
         )
-        if before.is_exact and stored == before.stored:  # only change times differ, as after a hard link
+        if lookup.is_exact and stored == lookup.bundle:  # only change times differ, as after a hard link
             return
         # Let the next attempt mount the new cache. If it has changed despite an exact hit, it probably changes in every
         # run, and is not worth unpacking.
-        if places.is_in_workspace and not before.is_exact:
+        if cached.is_all_in_workspace and not lookup.is_exact:
             self._mounted.note_cache(cache.key, stored)
         await self._report(
             CacheStored(
-                **self._about,
+                **self._attempt_fields,
                 at=now_ms(),
                 key=cache.key,
-                files_hash=before.files_hash,
+                files_hash=lookup.files_hash,
                 bundle=stored.name,
                 files=stored.files,
                 size=stored.size,
@@ -280,7 +269,7 @@ class StepCaches:
         )
 
     async def _record_restored_reports(self, step: Step, restored: Sequence[BundleEntry]) -> None:
-        """Journal which of the task's report files came from the cache, for `restored_among`."""
+        """Journal which of the task's report files came from the cache, so that they do not count as this attempt's."""
         if (wanted := self._report_paths()) is None:
             return
         stamps = await run_in_thread(lambda: [_stamp_of(one) for one in restored if wanted.takes(one.path)])
@@ -292,183 +281,23 @@ class StepCaches:
             return None
         return Selection(posixpath.normpath(f"{WORKSPACE}/{one}")[1:] for one in (*asked.junit, *asked.coverage))
 
-    def _record_before(self, step: Step, before: _Before) -> None:
-        """Journal `before` as a flat list, which `_before_in` reads. A miss has an empty bundle and fingerprint."""
-        stored = before.stored or StoredBundle("", 0, 0)
-        fields = [before.files_hash, stored.name, stored.files, stored.size, before.is_exact, before.seen]
-        self._entry.write(_BEFORE_KEY + step.id, fields)
+
+def _write_lookup(entry: JournalEntry, step: Step, lookup: _Lookup) -> None:
+    """Journal a lookup as a flat list. A miss has an empty bundle and fingerprint."""
+    bundle = lookup.bundle or StoredBundle("", 0, 0)
+    fields = [lookup.files_hash, bundle.name, bundle.files, bundle.size, lookup.is_exact, lookup.fingerprint]
+    entry.write(_LOOKUP_KEY + step.id, fields)
 
 
-def _before_in(entry: JournalEntry, step: Step) -> _Before | None:
-    """Return what `_record_before` has journaled for a step, or None if it has not been called."""
-    if (fields := entry.read(_BEFORE_KEY + step.id)) is None:
+def _read_lookup(entry: JournalEntry, step: Step) -> _Lookup | None:
+    """Return what `_write_lookup` has journaled for a step, or None if it has not been called."""
+    if (fields := entry.read(_LOOKUP_KEY + step.id)) is None:
         return None
-    files_hash, bundle, file_count, size, is_exact, seen = fields
-    stored = StoredBundle(bundle, file_count, size) if seen else None  # a miss has no fingerprint
-    return _Before(files_hash, stored, is_exact, seen)
+    files_hash, bundle_name, file_count, size, is_exact, fingerprint = fields
+    bundle = StoredBundle(bundle_name, file_count, size) if fingerprint else None
+    return _Lookup(files_hash=files_hash, bundle=bundle, is_exact=is_exact, fingerprint=fingerprint)
 
 
 def _stamp_of(file: BundleEntry) -> str:
     """Identify one version of a file by its size, modification time and base name."""
     return f"{file.size} {file.mtime_ns} {posixpath.basename(file.path)!a}"
-
-
-class _OtherPathsError(Exception):
-    """A stored cache contains files outside the step's cache paths."""
-
-
-class _Places(LinkedTree):
-    """Reads and writes the files that a step caches, as selected by the paths in its `cache` key.
-
-    Paths under `~/` are stored with that prefix, so they are restored into the home directory wherever it is. `named`
-    turns the local path `root/.npm` into the stored path `~/.npm`, and `located` does the reverse.
-
-    The base class follows the symbolic links in the paths that `cache` names explicitly. `follow` and `find` resolve
-    them, and record where each one leads in `_targets`.
-    """
-
-    def __init__(self, step: Step, tree: FileTree, home: str, mounts: StepMounts) -> None:
-        super().__init__(tree)
-        assert step.cache is not None, "the step must have a cache"
-        #: The fingerprint of the files that `write` has restored.
-        self.written = ""
-        self.restored: Sequence[BundleEntry] = ()  # the files that `write` has restored
-        self.is_writing = False  # stays true if `write` or a mount fails
-        self._workdir = step.workdir
-        self._home = home.strip("/")
-        paths = step.cache.paths
-        self._mounts = mounts
-        left_out = self._mounts.left_out(Selection(map(self._absolute, paths)).starts)
-        self.selection = Selection(map(self._absolute, paths), left_out)
-        # Whether all of the cached paths are in the workspace, and whether any of them is.
-        self.is_in_workspace = all(map(_WHOLE_WORKSPACE.takes, self.selection.starts))
-        self.reaches_workspace = any(map(_WHOLE_WORKSPACE.takes, self.selection.starts))
-        self._at_home = Selection(self._absolute(path) for path in paths if path.startswith(f"{_HOME}/"))
-        #: Distinguishes caches that have the same key but different paths.
-        self.digest = self._paths_digest(step.cache, left_out)
-
-    @classmethod
-    async def of(cls, assign: Assign, step: Step, tree: FileTree, home: str) -> _Places:
-        """Create the object that reads and writes the files that `step` caches, within the file system `tree`.
-
-        `home` is the value of the step's HOME variable, which is used to expand `~` in cache paths. If it is empty, the
-        default home directory of `tree` is used.
-        """
-        assert step.cache is not None, "the step must have a cache"
-        mounts = StepMounts(assign, step)
-        await mounts.resolve(tree)
-        if home:
-            return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)), mounts)
-        is_needed = any(path.startswith(f"{_HOME}/") for path in (*step.cache.paths, *step.cache.files))
-        return cls(step, tree, await tree.home() if is_needed else "", mounts)  # asking a container takes a process
-
-    def _paths_digest(self, cache: Cache, left_out_mounts: Sequence[str]) -> str:
-        """Hash the cached paths (with `~/` unexpanded), the omitted mounts, and whether hits must be exact."""
-        paths = (path if path.startswith(f"{_HOME}/") else self._absolute(path) for path in cache.paths)
-        identity = sorted({posixpath.normpath(path) for path in paths})
-        identity += [f"!{pattern}" for pattern in left_out_mounts]
-        # An exact-only cache must not match an ordinary one, which may contain leftovers of a partial hit.
-        if cache.is_exact_only:
-            identity.append("\0exact")
-        return hashlib.sha256(pack_value([_bytes(path) for path in identity])).hexdigest()[:_PATHS_DIGEST_CHARS]
-
-    def _absolute(self, path: str) -> str:
-        if path.startswith(f"{_HOME}/"):
-            return self._in_home(path)
-        return posixpath.join(self._workdir, path).strip("/")
-
-    def _in_home(self, path: str) -> str:
-        """Expand a path that starts with `~/`. For example, `~/.npm` becomes `root/.npm`."""
-        return self._home + "/" + path.removeprefix(f"{_HOME}/")
-
-    async def all(self) -> Sequence[BundleEntry]:
-        """List the files, directories and links that currently exist under the paths that the step caches."""
-        entries = (await self.find(self.selection)).entries
-        if not self._targets:  # no symbolic link was followed, so `selection` has already left out the mounts
-            return entries
-        left_out = self._left_out()
-        return await run_in_thread(list, (entry for entry in entries if not left_out.takes(self.real_path(entry.path))))
-
-    def _left_out(self) -> Selection:
-        """Return the mounts that are no part of the cache, given the symbolic links that were last followed."""
-        return Selection(self._mounts.left_out([self.real_path(start) for start in self.selection.starts]))
-
-    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
-        """Write the files of a restored cache to disk.
-
-        Raises _OtherPathsError, before writing anything, if one of them is outside the paths that the step caches.
-        """
-        await run_concurrently(self.follow(named_by(self.selection)), run_in_thread(self._refuse_other_paths, entries))
-        if self._mounts.targets:  # the paths at which the step has volumes or bind mounts
-            await run_in_thread(self._refuse_to_replace_mounts, entries)
-        self.is_writing = True
-        await super().write(entries, contents)
-        self.is_writing = False
-        self.restored = entries
-        self.written = await self._fingerprint_after_restore(entries)
-
-    async def _fingerprint_after_restore(self, entries: Sequence[BundleEntry]) -> str:
-        """Return the fingerprint of the restored `entries`. They lack change times, so the files are listed again.
-
-        Files that existed before the restore are left out, so that they later count as changes and get saved. The
-        exception is a file system with `keeps_files`, such as the host's. Other programs share its files, so the
-        fingerprint covers all files under the cached paths.
-        """
-        paths = {entry.path for entry in entries}
-        listed = [entry for entry in await self.all() if self.keeps_files or entry.path in paths]
-        # A sandbox has no mount points until the step starts, so a search misses the files in its volumes.
-        listed += await self.look_at(sorted(paths - {entry.path for entry in listed}))
-        return await run_in_thread(fingerprint_of, listed)
-
-    def _refuse_other_paths(self, entries: Sequence[BundleEntry]) -> None:
-        if not all(self.selection.takes(entry.path) for entry in entries):
-            raise _OtherPathsError
-
-    def _refuse_to_replace_mounts(self, entries: Sequence[BundleEntry]) -> None:
-        """Raise ExecutionError if a cache that was saved without a mount would overwrite or delete its files."""
-        left_out = self._left_out()
-        mounts_and_parents = {part for target in self._mounts.targets for part in way_to(target)}
-        for entry in self._with_real_paths(entries):
-            hides_mount = entry.path in mounts_and_parents and entry.kind is not FileKind.DIRECTORY
-            if hides_mount or left_out.takes(entry.path):
-                raise ExecutionError(FailureClass.FAILURE, f"/{display_path(entry.path)} would replace a mount")
-
-    def named(self, path: str) -> str:
-        """Return the path under which a local file is stored in a step's cache.
-
-        For a file in the home directory, the stored path starts with `~/`.
-        """
-        is_at_home = self._home and self._at_home.takes(path)
-        return f"{_HOME}/{path[len(self._home) + 1 :]}" if is_at_home else path
-
-    def located(self, path: str) -> str:
-        """Return where to restore a cached file, by replacing a leading `~/` in its stored path with the step's home
-        directory.
-        """
-        return self._in_home(path).strip("/") if path.startswith(f"{_HOME}/") else path
-
-    def checked_location(self, path: str) -> str:
-        """Return `located`, or raise _OtherPathsError if the step does not cache that path."""
-        located = self.located(path)
-        if not self.selection.takes(located):
-            raise _OtherPathsError
-        return located
-
-    async def hash_of(self, cache: Cache) -> str:
-        """Hash the names and contents of the cache's `files`. Return "" if it has no such key."""
-        if not (patterns := cache.files):
-            return ""
-        found = await self.find(Selection(map(self._absolute, patterns)))
-        files = [entry for entry in found.entries if entry.kind is FileKind.FILE]
-        if cache.is_exact_only and not files:  # the hash would never change, so every hit would count as exact
-            raise ExecutionError(FailureClass.FAILURE, f"cache.files matches no file: {abbreviate_names(patterns)}")
-        names = [[_bytes(self.named(file.path)), file.size] for file in files]
-        digest = hashlib.sha256(pack_value(names))
-        async with aclosing(self.read(files, list(block_lengths(file.size for file in files)))) as contents:
-            async for piece in contents:
-                await asyncio.to_thread(digest.update, piece)
-        return digest.hexdigest()
-
-
-def _bytes(path: str) -> bytes:
-    return path.encode("utf-8", "surrogateescape")

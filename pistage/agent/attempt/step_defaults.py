@@ -13,11 +13,10 @@ from pistage.core.attempt_events import Accepted
 from pistage.core.plans.builds import ENGINE_HOST
 from pistage.core.plans.plan import FailureClass, Service
 from pistage.core.plans.transforms import with_steps, without_publish_steps
-from pistage.value import replace
+from pistage.value import Frozen, replace
 from pistage.wire import Assign
 
-#: Journal key of two booleans: whether containers have the CA bundle, and whether they can take passwords.
-_CONTAINER_SETUP: Final = "defaults"
+_CONTAINER_SETUP: Final = "defaults"  # journal key: the fields of a `_ContainerSetup`, as a list
 _PASSWORDS: Final = "default-passwords"  # journal key: the fingerprints of the passwords that containers got
 _LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 _OVERRIDES_NOTHING: Final = ""
@@ -33,7 +32,16 @@ _CA_VARIABLES: Final = {
     "CARGO_HTTP_CAINFO": _OVERRIDES_NOTHING,
     "AWS_CA_BUNDLE": _OVERRIDES_NOTHING,
 }
-_WITHHELD: Final = "the passwords in the agent's proxy and default variables are given only to trusted runs"
+_PASSWORDS_WITHHELD_NOTE: Final = (
+    "the passwords in the agent's proxy and default variables are given only to trusted runs"
+)
+
+
+class _ContainerSetup(Frozen):
+    """What an attempt's containers get from the agent's defaults. This is fixed when the containers are created."""
+
+    has_ca_bundle: bool
+    has_passwords: bool
 
 
 class AttemptDefaults:
@@ -49,26 +57,20 @@ class AttemptDefaults:
         self._entry = entry
         assign = entry.assign
         self.secrets = agent.secrets if assign.is_trusted else frozenset()
-        withheld_notes = [_WITHHELD] if agent.secrets and not assign.is_trusted else []
+        withheld_notes = [_PASSWORDS_WITHHELD_NOTE] if agent.secrets and not assign.is_trusted else []
         self.notes = (*agent.notes, *withheld_notes)
-        self._has_bundle = bool(agent.ca_bundle)
-        self._has_secrets = bool(self.secrets)
-        if any(isinstance(event, Accepted) for event in entry.events):
-            # An earlier agent process, with another version or other settings, may have created the containers.
-            # The setup that it recorded still applies. It recorded nothing if both values were False.
-            had_bundle, had_secrets = entry.read(_CONTAINER_SETUP) or (False, False)
-            self._has_bundle &= had_bundle  # the containers must have it, and this process must still have one
-            self._has_secrets = had_secrets  # `check_passwords` fails the attempt if this process lacks one of them
-        self._bundle = agent.ca_bundle if self._has_bundle else b""
+        available = _ContainerSetup(has_ca_bundle=bool(agent.ca_bundle), has_passwords=bool(self.secrets))
+        self._setup = _choose_setup(entry, available)
+        self._bundle = agent.ca_bundle if self._setup.has_ca_bundle else b""
         defaults = _with_proxy_exceptions(agent, assign)
         self._public_env = defaults.without_logins().env
-        self._env = defaults.env if self._has_secrets else self._public_env
+        self._step_env = defaults.env if self._setup.has_passwords else self._public_env
 
     def record(self) -> None:
         """Record how containers are set up, for a restarted agent. Call this before the attempt is accepted."""
-        if self._has_bundle or self._has_secrets:
-            self._entry.write(_CONTAINER_SETUP, [self._has_bundle, self._has_secrets])
-        if self._has_secrets:
+        if self._setup.has_ca_bundle or self._setup.has_passwords:
+            self._entry.write(_CONTAINER_SETUP, [self._setup.has_ca_bundle, self._setup.has_passwords])
+        if self._setup.has_passwords:
             self._entry.write(_PASSWORDS, self._fingerprints())
 
     def check_passwords(self) -> None:
@@ -92,7 +94,7 @@ class AttemptDefaults:
         env = {}
         if self._bundle:
             env = {name: CA_BUNDLE for name, overridden in _CA_VARIABLES.items() if overridden not in own_names}
-        env |= self._public_env if is_public else self._env
+        env |= self._public_env if is_public else self._step_env
         # A proxy variable has a lowercase and an uppercase spelling. Setting either in `own` replaces both defaults.
         for name in (*PROXIES, NO_PROXY):
             own_value = own.get(name, own.get(name.upper()))
@@ -114,14 +116,30 @@ class AttemptDefaults:
         service's variables in the container's configuration.
         """
         task = without_publish_steps(self._entry.assign.task)
-        if self._has_secrets:
+        if self._setup.has_passwords:
             body = with_steps(task.body, lambda step: replace(step, secrets=(*step.secrets, AGENT_PASSWORD)))
             task = replace(task, body=body)
-        return replace(self._entry.assign, task=replace(task, services=tuple(map(self._service, task.services))))
+        services = tuple(map(self._service_with_defaults, task.services))
+        return replace(self._entry.assign, task=replace(task, services=services))
 
-    def _service(self, service: Service) -> Service:
-        secrets = (*service.secrets, AGENT_PASSWORD) if self._has_secrets else service.secrets
+    def _service_with_defaults(self, service: Service) -> Service:
+        secrets = (*service.secrets, AGENT_PASSWORD) if self._setup.has_passwords else service.secrets
         return replace(service, env=self.under(service.env, files={}, is_public=True), secrets=secrets)
+
+
+def _choose_setup(entry: JournalEntry, available: _ContainerSetup) -> _ContainerSetup:
+    """Return the setup of an attempt's containers, given what this agent process has `available`.
+
+    If the attempt was accepted before, an earlier process with another version or other settings may have created the
+    containers. The setup that it recorded then still applies.
+    """
+    if not any(isinstance(event, Accepted) for event in entry.events):
+        return available
+    had_ca_bundle, had_passwords = entry.read(_CONTAINER_SETUP) or (False, False)  # two False are not recorded
+    return _ContainerSetup(
+        has_ca_bundle=had_ca_bundle and available.has_ca_bundle,
+        has_passwords=had_passwords,  # `check_passwords` fails the attempt if this process lacks one of them
+    )
 
 
 def _with_proxy_exceptions(agent: AgentDefaults, assign: Assign) -> AgentDefaults:

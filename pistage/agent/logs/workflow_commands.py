@@ -20,9 +20,9 @@ SEVERITIES: Final = ("error", "warning", "notice")
 _STOP: Final = "stop-commands"
 # Matches the start of a command that Pistage handles, such as "::error " or "::Add-Mask:".
 # RE2 searches ordinary output several times faster than `re`.
-_KNOWN: Final = re2.compile(f"::(?i:{'|'.join((*SEVERITIES, ADD_MASK, _STOP))})[ :]".encode())
+_HANDLED_COMMAND: Final = re2.compile(f"::(?i:{'|'.join((*SEVERITIES, ADD_MASK, _STOP))})[ :]".encode())
 re2.purge()  # every `re2.compile` in Pistage is followed by this, since other expressions may hold secrets or be large
-_ANY: Final = re.compile(b"::")
+_ANY_COMMAND: Final = re.compile(b"::")
 _INDENT: Final = re.compile(rb"[ \t]*")
 _MASK_STARTS: Final = (b"::add-mask:", b"::add-mask ")
 _MASK_START_BYTES: Final = len(_MASK_STARTS[0])
@@ -62,68 +62,74 @@ def parse_command(line: str) -> WorkflowCommand | None:
 class CommandScanner:
     """Splits one stream into output and commands.
 
-    The output is the stream without its `add-mask` lines, because those lines contain secrets.
+    The output is the stream without its `add-mask` lines, because those lines contain secrets. A chunk may end in the
+    middle of a line, so the start of a line is withheld until it is clear what it is. After a chunk that ends with
+    "::add", the next one may continue with "-mask::secret", or with "ed". In the second case, "::add" is output late.
 
     The line `::stop-commands::TOKEN` suspends annotations (`error`, `warning` and `notice`) until the line `::TOKEN::`.
     It does not suspend `add-mask`, so that text which a step merely prints cannot turn masking off.
     """
 
     def __init__(self) -> None:
-        self._line: bytearray | None = bytearray()  # the current line so far, or None if it cannot be a command
+        # A "candidate" is a line that may be a command. All other lines are skipped without being copied.
+        self._is_skipping = False  # the current line is no candidate
+        self._candidate = bytearray()  # the current line so far, without its indentation; empty while skipping
         self._resume_token: str | None = None  # set while commands are stopped
 
     def feed(self, data: bytes) -> Iterator[bytes | CommandLine]:
-        """Yield the output and commands in the next chunk. A line is withheld while it may be an `add-mask` line."""
+        """Yield the output and commands in the next chunk."""
         text = data.replace(b"\r", b"\n")  # for finding line ends; positions are the same in `text` and `data`
-        at = 0  # the scanning position
         output_start = 0  # the start of the output that has not been yielded yet
-        while at < len(data):
-            if self._line is None:  # skip ordinary output, up to the next line that may be a command
-                candidate = self._next_candidate(text, at)
-                if candidate is None:
-                    break
-                at = candidate
-                self._line = bytearray()
-            line = self._line
-            if not line and (indent := _INDENT.match(text, at)):
-                at = indent.end()
-            newline = text.find(b"\n", at)
+        end = 0
+        while end < len(data) and (start := self._advance_to_candidate(text, end)) is not None:
+            newline = text.find(b"\n", start)
             is_line_complete = newline >= 0
             end = newline if is_line_complete else len(data)
-            withheld = _withheld_prefix(line)  # must be computed before the line grows
-            _extend_line(line, data, start=at, end=end)
-            if _may_add_mask(line):  # yield the output before the line, and resume the output after its line ending
-                yield data[output_start:at]
+
+            withheld = _withheld_prefix(self._candidate)
+            _extend_line(self._candidate, data, start=start, end=end)
+            if _may_add_mask(self._candidate):  # cut the line and its line ending out of the output
+                yield data[output_start:start]
                 output_start = end + 1
-            elif withheld:  # for example, "::add" has continued as "::added", so it was ordinary output after all
+            elif withheld:
                 yield withheld
+
             if is_line_complete:
                 yield from self._end_line(data[end : end + 1])
-            elif not b"::".startswith(line[:2]):  # the unfinished line can no longer become a command
-                self._line = None
-            at = end
+            elif not b"::".startswith(self._candidate[:2]):  # the unfinished line can no longer become a command
+                self._skip_rest_of_line()
         yield data[output_start:]
 
     def finish(self) -> Iterator[bytes | CommandLine]:
         """Yield what remains of a last line that has no line ending."""
         yield from self._end_line(b"")
 
-    def _next_candidate(self, text: bytes, at: int) -> int | None:
-        """Return the start of the next line that may be a command, or else the start of the unfinished last line.
+    def _advance_to_candidate(self, text: bytes, at: int) -> int | None:
+        """Return the first position from `at` on where a candidate continues or starts, after any indentation.
 
-        Return None if the current line, which contains the position `at`, does not end within `text`.
+        The unfinished last line of `text` is a candidate too. Return None if `text` ends within a skipped line.
         """
-        if (end := text.find(b"\n", at)) < 0:
-            return None
-        # While commands are stopped, any "::" may start the line that resumes them.
-        found = (_KNOWN if self._resume_token is None else _ANY).search(text, end)
-        position = found.start() if found else len(text)
-        return text.rfind(b"\n", end, position) + 1  # the start of the line that contains `position`
+        if self._is_skipping:
+            skipped_line_end = text.find(b"\n", at)
+            if skipped_line_end < 0:
+                return None
+            # While commands are stopped, any "::" may start the line that resumes them.
+            found = (_HANDLED_COMMAND if self._resume_token is None else _ANY_COMMAND).search(text, skipped_line_end)
+            within_candidate = found.start() if found else len(text)
+            at = text.rfind(b"\n", skipped_line_end, within_candidate) + 1
+            self._is_skipping = False
+        if not self._candidate and (indent := _INDENT.match(text, at)):
+            return indent.end()
+        return at
+
+    def _skip_rest_of_line(self) -> None:
+        self._candidate = bytearray()
+        self._is_skipping = True
 
     def _end_line(self, end: bytes) -> Iterator[bytes | CommandLine]:
         """Finish the current line, and yield it if it is a command to report, or output that was withheld."""
-        line = self._line or bytearray()
-        self._line = None
+        line = self._candidate
+        self._skip_rest_of_line()
         if not line.startswith(b":"):
             return
         text = line.decode(errors="surrogateescape")
@@ -135,9 +141,10 @@ class CommandScanner:
                 yield CommandLine(name=ADD_MASK, text=text, end=end, is_cut=is_cut)
             else:  # the line was withheld, but is ordinary output
                 yield bytes(line) + end
-        elif command is None:
             return
-        elif self._resume_token is not None:
+        if command is None:
+            return
+        if self._resume_token is not None:
             if command.name == self._resume_token:
                 self._resume_token = None
         elif command.name == _STOP:
@@ -159,10 +166,7 @@ def _may_add_mask(line: bytearray) -> bool:
 
 
 def _withheld_prefix(line: bytearray) -> bytes:
-    """Return the part of `line` that earlier chunks withheld without knowing yet whether it starts `::add-mask`.
-
-    For example, a chunk that ends with "::add" leaves that question open. Return no bytes if it is already answered.
-    """
+    """Return `line` if it is too short to tell whether it starts `::add-mask`, as "::add" is. Otherwise return b""."""
     is_undecided = _may_add_mask(line) and len(line) < _MASK_START_BYTES
     return bytes(line) if is_undecided else b""
 

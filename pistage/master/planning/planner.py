@@ -1,35 +1,25 @@
-"""Turns submissions into plans, in worker threads.
+"""Turns submissions into plans. A submission is a pipeline file or the name of an action, plus parameters.
 
-A submission is a pipeline file or the name of a registered or predefined action, plus parameters.
+`parse_submission` reads a `Submission` from a request. `Planner` passes it to `build_plan` or `lint_pipeline`, together
+with a `Catalogue` that looks up the project's registered actions and the predefined ones. That work runs in a worker
+thread; see `job_queue`. During an upgrade, a plan contains only what all masters can store; see `older_masters`.
 
-During an upgrade, some masters of the cluster run an older release. A plan must then not contain what they cannot
-store. The callbacks of `Planner`, such as `knows_captions`, tell whether all masters support a feature. A callback also
-stands for the other features of the same release. For example, masters that store warnings can also fail a single task
-that could not be planned (`may_refuse_tasks`).
+Three fields of `Submission` say why a run is untrusted:
 
-A parameter is `foreign` if it comes from a webhook's payload or from a user with the `runner` role. Planning does not
-trust its value.
+- `is_untrusted`: the request asks for it, or uploads a working tree.
+- `commit.git.is_untrusted`: the commit is untrusted.
+- `has_untrusted_trigger`: only the event is untrusted, and a member wrote the pipeline.
 
-Parts of a plan that older masters may lack:
-
-- The "caption" is the title and parameters that lists of runs show.
-- "Fingerprints" are hashes with which path filters detect the tasks whose definition has changed.
-- "Shared parts" are parameters that several steps use, stored once per task.
-
-Three fields of `Submission` say why a run is untrusted: `is_untrusted` (the request asks for it, or uploads a working
-tree), `commit.git.is_untrusted` (the commit is) and `has_untrusted_trigger` (only the event is). The first two can also
-make the pipeline's text untrusted, which `has_text_of_stranger` reports.
+The first two can also make the pipeline's text untrusted, which `has_text_of_stranger` reports.
 """
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import logging
 import re
 import sqlite3
 import time
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import cache, partial
@@ -57,10 +47,9 @@ from pistage.core.definition import (
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.definition.repository.remote_files import CalledCommit
-from pistage.core.notices import without_events
 from pistage.core.plans.git import GitEvent, GitFacts, RemoteTree, SimulatedEvent
 from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.plan import PROVIDER_TOKEN, Mount, Plan
+from pistage.core.plans.plan import Mount, Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.transforms import (
     with_fresh_layers,
@@ -68,8 +57,6 @@ from pistage.core.plans.transforms import (
     with_hold,
     with_mounts,
     without_caches,
-    without_date,
-    without_reuse,
 )
 from pistage.core.repositories.commits import DIRECTORY, Commit, check_file_limits
 from pistage.core.values.documents import read_tree
@@ -80,6 +67,8 @@ from pistage.core.values.yaml.reader import YamlText
 from pistage.errors import Code, PistageError
 from pistage.importers.diagnostics import check_import
 from pistage.master.planning.batches import Batch, parse_batch, plan_batch
+from pistage.master.planning.job_queue import OpenState, PlanningJob, PlanningOutcome, PlanningQueue
+from pistage.master.planning.older_masters import MasterSupport
 from pistage.master.planning.runner_role import hold_needs_editor, needs_editor, refuse_unless_for_runner
 from pistage.master.planning.stored_warnings import stored_errors, with_warnings
 from pistage.master.state.database import connect_reader
@@ -93,9 +82,6 @@ from pistage.wire import now_ms
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
-_THREADS = 2  # planning is CPU-bound, and takes at most a fraction of a second per file
-_SMALL_BYTES = 16 * limits.KIB  # a file this small is planned in milliseconds, unless its templates expand a lot
-_JOBS_PER_THREAD_MAX = 32
 _NAMES_MAX = 1_000  # action names to search for a "did you mean" suggestion
 _REQUEST = '{"action": name, "with": {…}} or {"definition": text}'
 # The start of a body that is meant as a request rather than as a pipeline file, such as `{"action":` or `{definition:`.
@@ -306,37 +292,38 @@ class Planner:
         languages: Mapping[str, Language] = DEFAULTS,
         default_image: str = "",
         *,
-        may_share: Callable[[], bool] = lambda: True,  # False while a master is too old for plans with shared parts
-        given: SecretKeeper | None = None,  # stores the secret values of runs
-        knows_approvals: Callable[[], bool] = lambda: True,  # False while a master is too old for approvals
-        knows_fingerprints: Callable[[], bool] = lambda: True,  # False while a master is too old for fingerprints
-        knows_captions: Callable[[], bool] = lambda: True,  # False while a master is too old for captions
-        takes_working_trees: bool = False,  # only in a single user's local cluster
-        knows_warnings: Callable[[], bool] = lambda: True,  # False while a master is too old for warnings
-        stores_layers: Callable[[], bool] = lambda: True,  # False while a master is too old to store image layers
-        knows_parameters: Callable[[], bool] = lambda: True,  # False while a master is too old for `Plan.parameters`
-        knows_computed_lists: Callable[[], bool] = lambda: True,  # the same for `Matrix.computed`
-        stores_errors: Callable[[], bool] = lambda: True,  # the same for `Plan.errors`
-        is_strict: Callable[[str], bool] = lambda _: False,  # whether a project is strict
+        may_share: Callable[[], bool] = lambda: True,
+        given: SecretKeeper | None = None,
+        knows_approvals: Callable[[], bool] = lambda: True,
+        knows_fingerprints: Callable[[], bool] = lambda: True,
+        knows_captions: Callable[[], bool] = lambda: True,
+        takes_working_trees: bool = False,
+        knows_warnings: Callable[[], bool] = lambda: True,
+        stores_layers: Callable[[], bool] = lambda: True,
+        knows_parameters: Callable[[], bool] = lambda: True,
+        knows_computed_lists: Callable[[], bool] = lambda: True,
+        stores_errors: Callable[[], bool] = lambda: True,
+        is_strict: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        self._is_strict = is_strict
-        self._knows_warnings = knows_warnings
-        self._stores_layers = stores_layers
-        self._knows_parameters = knows_parameters
-        self._knows_computed_lists = knows_computed_lists
-        self._stores_errors = stores_errors
-        self._takes_working_trees = takes_working_trees
-        self._knows_captions = knows_captions
-        self._secret_keeper = given
-        self._knows_approvals = knows_approvals
-        self._knows_fingerprints = knows_fingerprints
+        self._state_path = state_path  # changes when a snapshot is installed
         self._languages = languages
         self._default_image = default_image
-        self._may_share = may_share
-        self._state_path = state_path  # changes when a snapshot is installed
-        self._waiting: deque[_Job] = deque()
-        self._running = 0
-        self._trees: BoundedCache[YamlText] = BoundedCache(limits.RECENT_PLANS_BYTES_MAX)
+        self._secret_keeper = given
+        self._takes_working_trees = takes_working_trees  # true only in a single user's local cluster
+        self._is_strict = is_strict  # takes the name of a project
+        self._supports = MasterSupport(
+            shared_parts=may_share,
+            approvals=knows_approvals,
+            fingerprints=knows_fingerprints,
+            captions=knows_captions,
+            warnings=knows_warnings,
+            image_layers=stores_layers,
+            parameters=knows_parameters,
+            computed_lists=knows_computed_lists,
+            errors=stores_errors,
+        )
+        self._queue = PlanningQueue(self._run_jobs)
+        self._yaml_cache: BoundedCache[YamlText] = BoundedCache(limits.RECENT_PLANS_BYTES_MAX)
         self._check_paths: CheckPaths | None = None
         self._resolve_calls: ResolveCalls | None = None
 
@@ -367,147 +354,6 @@ class Planner:
         make = partial(self._build_plan, submission, self._is_strict(project))
         return await self._with_calls(project, submission, make, size=submission.size)
 
-    async def _with_calls(self, project: str, submission: Submission, work: Callable[[Actions], T], *, size: int) -> T:
-        """Run the planning function `work` in a thread, and fetch the files of other repositories that it needs.
-
-        A pipeline can call a file at a branch or tag of another repository. A thread must not wait for Git, so `work`
-        is interrupted with `_UnresolvedRefError` when it needs such a ref. The ref is then fetched, and `work` starts
-        again. `known` maps each fetched (repository, ref) to its commit, or to a message that says why it cannot be
-        called.
-
-        An error that may quote a private file has the detail `has_private_files`.
-        """
-        fetch = self._resolve_calls(project, submission) if self._resolve_calls else None
-        known: dict[tuple[str, str], CalledCommit | str] = {}
-
-        def commit_of(repository: str, ref: str) -> CalledCommit | str:
-            if (repository, ref) in known:
-                return known[repository, ref]
-            if len(known) >= limits.CALLED_REFS_MAX:
-                return f"a run can call at most {limits.CALLED_REFS_MAX} different refs"
-            raise _UnresolvedRefError(repository, ref)
-
-        def with_commits(actions: Catalogue) -> T:
-            if submission.is_untrusted or submission.has_untrusted_trigger:
-                # Without the secrets' access rules, the planner leaves every optional secret empty.
-                actions = replace(actions, secret_rules=None)
-            return work(replace(actions, commits=commit_of) if fetch else actions)
-
-        is_stranger = submission.has_text_of_stranger
-        while True:
-            try:
-                return await self._with_actions(project, with_commits, size=size, is_for_stranger=is_stranger)
-            except _UnresolvedRefError as wanted:
-                assert fetch is not None, "a ref was requested without a resolver"
-                repository, ref = wanted.args
-                known[repository, ref] = await fetch(repository, ref)
-            except PistageError as refusal:
-                if any(isinstance(one, CalledCommit) and one.is_private for one in known.values()):
-                    refusal.details = {**refusal.details, "has_private_files": True}
-                raise
-
-    def _build_plan(self, submission: Submission, is_strict: bool, actions: Actions) -> tuple[PlanningResult, str]:
-        text = _text_of(submission, actions)
-        if submission.is_of_runner:
-            text = _text_for_runner(submission.action, actions, [submission.parameters], [submission.start_node])
-        planned = build_plan(
-            _document_of(submission, text),
-            commit=submission.commit,
-            foreign=submission.parameters if submission.is_of_runner else submission.from_payload,
-            has_fingerprints=self._knows_fingerprints(),
-            has_caption=self._knows_captions(),
-            parse=self._tree_of,
-            actions=actions,
-            parameters=submission.parameters,
-            start_node=submission.start_node,
-            languages=self._languages,
-            default_image=self._default_image,
-            may_share=self._may_share(),
-            knows_approvals=self._knows_approvals(),
-            may_refuse_tasks=self._knows_warnings(),
-            bytes_max=submission.bytes_max,
-            # The names differ: `build_plan` says `is_stored` for the text alone, as for a registered action. It says
-            # `is_unattended` if the parameters were stored too, as for a schedule. That is `Submission.is_stored`.
-            is_stored=submission.has_stored_text,
-            is_unattended=submission.is_stored,
-            names_secrets=submission.names_secrets,
-            keeps_parameters=submission.keeps_parameters,
-            scheduled=submission.scheduled,
-            upstream=submission.upstream,
-            has_parameters=self._knows_parameters(),
-            marks_computed_lists=self._knows_computed_lists(),
-            now_ms=now_ms(),
-            rejects_unknown_keys=is_strict,
-            check_import=check_import,
-            secret_suffix=None if self._secret_keeper is None else self._secret_keeper.name,
-        )
-        self._refuse_unsupported_keys(planned.plan)
-        plan = self._with_run_options(planned.plan, submission)
-        if submission.mounts and _is_text_of_action(text, plan.name, actions):
-            plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
-        if submission.is_stored:
-            plan = self._without_unsupported_events(plan)
-        plan = self._for_masters(plan, keeps_date=bool(submission.scheduled))
-        return replace(planned, plan=plan), text
-
-    def _without_unsupported_events(self, plan: Plan) -> Plan:
-        """Drop the notification events that an older master in the cluster does not support.
-
-        Otherwise, a trigger with such a pipeline would start no runs until the upgrade finishes.
-        """
-        if self._knows_captions():  # masters that support captions also support these events
-            return plan
-        return replace(plan, notify=without_events(plan.notify))
-
-    def _refuse_unsupported_keys(self, plan: Plan) -> None:
-        """Raise PistageError `invalid` if the plan uses a key that an older master in the cluster does not support."""
-        # `deploys` and fingerprints were introduced in the same version.
-        if not self._knows_fingerprints() and any(task.deploys for task in plan.tasks):
-            raise PistageError(
-                Code.INVALID, "some masters do not support `deploys` yet", hint="upgrade the others first"
-            )
-        if not self._knows_warnings():  # warnings were introduced in command version 6
-            key = _key_of_version_6(plan)
-            if key:
-                raise PistageError(Code.INVALID, f"some masters do not support `{key}` yet", hint="upgrade them first")
-
-    def _with_run_options(self, plan: Plan, submission: Submission) -> Plan:
-        """Apply the submission's `only`, `mounts`, `hold_s` and `is_fresh` to a plan."""
-        plan = with_only(plan, submission.only)
-        plan = with_mounts(plan, submission.mounts)
-        plan = with_hold(plan, submission.hold_s)
-        if submission.is_fresh:
-            plan = with_fresh_results(plan)
-            # `schedule run` also sets `is_fresh`, but keeps the cached image layers.
-            if submission.scheduled is None and self._stores_layers():
-                plan = with_fresh_layers(plan)
-        return plan
-
-    def _for_masters(self, plan: Plan, *, keeps_date: bool = False) -> Plan:
-        """Remove the features from a plan that masters of an older version in the cluster do not support.
-
-        These features are result reuse and the logical date, which is the date that a scheduled run is for. Support is
-        detected by testing for task fingerprints, which were introduced in the same Raft command version.
-
-        `keeps_date` retains a date that the submission itself has set. Any other date is only the current time.
-        """
-        if self._knows_fingerprints():
-            return plan
-        if not keeps_date:
-            plan = without_date(plan)
-        return without_reuse(plan)
-
-    def _tree_of(self, text: str) -> YamlText:
-        """Parse YAML text into a tree, and cache the result.
-
-        A cached tree cannot become outdated, because it depends only on the text and is never modified.
-        """
-        tree = self._trees.get(text)
-        if tree is None:
-            tree = read_tree(text)
-            self._trees.keep(text, tree, len(text))
-        return tree
-
     async def plan_run(self, submission: Submission, project: str, owner: str) -> tuple[PlanningResult, str]:
         """Plan a run that the leader is about to create.
 
@@ -523,12 +369,12 @@ class Planner:
 
     def with_errors(self, plan: Plan, errors: Sequence[Finding]) -> Plan:
         """Add an invalid file's errors to `plan`, the plan of the run that reports them, if all masters store them."""
-        return replace(plan, errors=stored_errors(errors)) if self._stores_errors() else plan
+        return replace(plan, errors=stored_errors(errors)) if self._supports.errors() else plan
 
     def with_warnings(self, planned: PlanningResult) -> PlanningResult:
         """Copy the diagnostics into the plan, if every master can store them."""
         # This calls the imported function of the same name.
-        return with_warnings(planned) if planned.findings and self._knows_warnings() else planned
+        return with_warnings(planned) if planned.findings and self._supports.warnings() else planned
 
     async def plan_unattended(
         self, submission: Submission, project: str, owner: str = _UNATTENDED
@@ -549,10 +395,6 @@ class Planner:
         except Exception as bug:
             log.exception("planning failed unexpectedly")
             return PistageError(Code.INTERNAL, f"planning failed with an internal error: {type(bug).__name__}")
-
-    async def _store_secrets(self, values: Mapping[str, str], project: str, owner: str) -> None:
-        if self._secret_keeper is not None:
-            await self._secret_keeper.keep(project, values, owner)
 
     async def plan_batch(
         self, body: bytes, project: str, owner: str = _UNATTENDED, *, is_of_runner: bool = False
@@ -585,16 +427,16 @@ class Planner:
                 is_stored=batch.action is not None,
                 rejects_unknown_keys=is_strict,
                 check_import=check_import,
-                parse=self._tree_of,
-                may_share=self._may_share(),
-                has_parameters=self._knows_parameters(),
-                marks_computed_lists=self._knows_computed_lists(),
-                has_caption=self._knows_captions(),
+                parse=self._parse_yaml,
+                may_share=self._supports.shared_parts(),
+                has_parameters=self._supports.parameters(),
+                marks_computed_lists=self._supports.computed_lists(),
+                has_caption=self._supports.captions(),
                 now_ms=now_ms(),
                 names_secrets=not is_of_runner,
                 foreign={name for run in batch.runs for name in run.parameters} if is_of_runner else (),
-                knows_approvals=self._knows_approvals(),
-                may_refuse_tasks=self._knows_warnings(),
+                knows_approvals=self._supports.approvals(),
+                may_refuse_tasks=self._supports.warnings(),
                 secret_suffix=None if self._secret_keeper is None else self._secret_keeper.name,
             )
             return plan_batch(text, batch.runs, lambda **of_run: self.with_warnings(plan_one_run(**of_run)))
@@ -602,7 +444,7 @@ class Planner:
         # A batch has no commit and no options, hence the empty submission. The large size gives it a thread of its own.
         made = await self._with_calls(project, Submission(), work, size=limits.REQUEST_BODY_BYTES_MAX)
         await self._store_secrets(made.secrets, project, owner)
-        return replace(made, plans=tuple(map(self._for_masters, made.plans)))
+        return replace(made, plans=tuple(map(self._supports.without_unsupported_reuse_and_date, made.plans)))
 
     async def lint(self, submission: Submission, project: str) -> Lint:
         """Return the diagnostics for a pipeline file that do not depend on parameter values."""
@@ -619,7 +461,7 @@ class Planner:
                 check_import=check_import,
                 given=submission.parameters,
                 foreign=submission.from_payload,
-                knows_approvals=self._knows_approvals(),
+                knows_approvals=self._supports.approvals(),
             )
 
         return await self._with_actions(project, work, size=submission.size)
@@ -645,6 +487,118 @@ class Planner:
             project, lambda actions: form_schema(_text_of(submission, actions)), size=len(submission.text)
         )
 
+    async def _with_calls(self, project: str, submission: Submission, work: Callable[[Actions], T], *, size: int) -> T:
+        """Run the planning function `work` in a thread, and fetch the files of other repositories that it needs.
+
+        A pipeline can call a file at a branch or tag of another repository. A thread must not wait for Git, so `work`
+        is interrupted with `_UnresolvedRefError` when it needs such a ref. The ref is then fetched, and `work` starts
+        again.
+
+        An error that may quote a private file has the detail `has_private_files`.
+        """
+        fetch = self._resolve_calls(project, submission) if self._resolve_calls else None
+        # By (repository, ref): the commit, or a message that says why it cannot be called.
+        fetched: dict[tuple[str, str], CalledCommit | str] = {}
+
+        def commit_of(repository: str, ref: str) -> CalledCommit | str:
+            if (repository, ref) in fetched:
+                return fetched[repository, ref]
+            if len(fetched) >= limits.CALLED_REFS_MAX:
+                return f"a run can call at most {limits.CALLED_REFS_MAX} different refs"
+            raise _UnresolvedRefError(repository, ref)
+
+        def with_commits(actions: Catalogue) -> T:
+            if submission.is_untrusted or submission.has_untrusted_trigger:
+                # Without the secrets' access rules, the planner leaves every optional secret empty.
+                actions = replace(actions, secret_rules=None)
+            return work(replace(actions, commits=commit_of) if fetch else actions)
+
+        is_stranger = submission.has_text_of_stranger
+        while True:
+            try:
+                return await self._with_actions(project, with_commits, size=size, is_for_stranger=is_stranger)
+            except _UnresolvedRefError as wanted:
+                assert fetch is not None, "a ref was requested without a resolver"
+                repository, ref = wanted.args
+                fetched[repository, ref] = await fetch(repository, ref)
+            except PistageError as refusal:
+                if any(isinstance(one, CalledCommit) and one.is_private for one in fetched.values()):
+                    refusal.details = {**refusal.details, "has_private_files": True}
+                raise
+
+    def _build_plan(self, submission: Submission, is_strict: bool, actions: Actions) -> tuple[PlanningResult, str]:
+        text = _text_of(submission, actions)
+        if submission.is_of_runner:
+            text = _text_for_runner(submission.action, actions, [submission.parameters], [submission.start_node])
+        # Planning does not trust the values that come from the `runner` role or from a webhook's payload.
+        untrusted_parameters = submission.parameters if submission.is_of_runner else submission.from_payload
+        planned = build_plan(
+            _document_of(submission, text),
+            commit=submission.commit,
+            foreign=untrusted_parameters,
+            has_fingerprints=self._supports.fingerprints(),
+            has_caption=self._supports.captions(),
+            parse=self._parse_yaml,
+            actions=actions,
+            parameters=submission.parameters,
+            start_node=submission.start_node,
+            languages=self._languages,
+            default_image=self._default_image,
+            may_share=self._supports.shared_parts(),
+            knows_approvals=self._supports.approvals(),
+            may_refuse_tasks=self._supports.warnings(),
+            bytes_max=submission.bytes_max,
+            # The names differ: `build_plan` says `is_stored` for the text alone, as for a registered action. It says
+            # `is_unattended` if the parameters were stored too, as for a schedule. That is `Submission.is_stored`.
+            is_stored=submission.has_stored_text,
+            is_unattended=submission.is_stored,
+            names_secrets=submission.names_secrets,
+            keeps_parameters=submission.keeps_parameters,
+            scheduled=submission.scheduled,
+            upstream=submission.upstream,
+            has_parameters=self._supports.parameters(),
+            marks_computed_lists=self._supports.computed_lists(),
+            now_ms=now_ms(),
+            rejects_unknown_keys=is_strict,
+            check_import=check_import,
+            secret_suffix=None if self._secret_keeper is None else self._secret_keeper.name,
+        )
+        self._supports.refuse_unsupported_keys(planned.plan)
+        plan = self._with_run_options(planned.plan, submission)
+        if submission.mounts and _is_text_of_action(text, plan.name, actions):
+            plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
+        if submission.is_stored:
+            plan = self._supports.without_unsupported_events(plan)
+        plan = self._supports.without_unsupported_reuse_and_date(plan, keeps_date=bool(submission.scheduled))
+        return replace(planned, plan=plan), text
+
+    def _with_run_options(self, plan: Plan, submission: Submission) -> Plan:
+        """Apply the submission's `only`, `mounts`, `hold_s` and `is_fresh` to a plan."""
+        plan = with_only(plan, submission.only)
+        plan = with_mounts(plan, submission.mounts)
+        plan = with_hold(plan, submission.hold_s)
+        if submission.is_fresh:
+            plan = with_fresh_results(plan)
+            # `schedule run` also sets `is_fresh`, but keeps the cached image layers.
+            if submission.scheduled is None and self._supports.image_layers():
+                plan = with_fresh_layers(plan)
+        return plan
+
+    def _parse_yaml(self, text: str) -> YamlText:
+        """Parse YAML text into a tree, and cache the result.
+
+        A cached tree cannot become outdated, because it depends only on the text and is never modified.
+        """
+        tree = self._yaml_cache.get(text)
+        if tree is None:
+            tree = read_tree(text)
+            self._yaml_cache.keep(text, tree, len(text))
+        return tree
+
+    async def _store_secrets(self, values: Mapping[str, str], project: str, owner: str) -> None:
+        if self._secret_keeper is not None:
+            await self._secret_keeper.keep(project, values, owner)
+
     async def _with_actions(
         self, project: str, work: Callable[[Catalogue], T], *, size: int = 0, is_for_stranger: bool = False
     ) -> T:
@@ -653,28 +607,10 @@ class Planner:
         `size` is the length of the text to be planned. `is_for_stranger` limits the actions to those that an untrusted
         pipeline file may use.
         """
-        answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        job = _Job(project, work, answer, is_small=size <= _SMALL_BYTES, is_for_stranger=is_for_stranger)
-        self._waiting.append(job)
-        self._start_workers()
-        return await answer
+        catalogue = _untrusted_catalogue if is_for_stranger else _catalogue
+        return await self._queue.submit(lambda open_state: work(catalogue(open_state, project)), size=size)
 
-    def _start_workers(self) -> None:
-        """Start worker threads for the queued planning jobs, up to the thread limit.
-
-        Several small jobs are given to one thread together. That saves thread switches, and often lets the planned runs
-        be stored with a single Raft log write.
-        """
-        while self._waiting and self._running < _THREADS:
-            jobs = [self._waiting.popleft()]
-            if jobs[0].is_small:
-                while self._waiting and self._waiting[0].is_small and len(jobs) < _JOBS_PER_THREAD_MAX:
-                    jobs.append(self._waiting.popleft())
-            self._running += 1
-            working = asyncio.get_running_loop().run_in_executor(None, self._run_jobs, jobs)
-            working.add_done_callback(partial(self._on_worker_done, jobs))
-
-    def _run_jobs(self, jobs: Sequence[_Job]) -> list[_Result]:
+    def _run_jobs(self, jobs: Sequence[PlanningJob]) -> list[PlanningOutcome]:
         """Run planning jobs in order in a worker thread, and return their results. Never raises.
 
         This stops early when the time slice expires, but always runs at least one job.
@@ -684,86 +620,42 @@ class Planner:
         with ExitStack() as stack:
 
             @cache
-            def opened() -> sqlite3.Connection:  # opened lazily: most pipeline files use no action
+            def open_state() -> sqlite3.Connection:  # opened lazily: most pipeline files use no action
                 return stack.enter_context(closing(connect_reader(self._state_path())))
 
             for job in jobs:
-                results.append(job.result(opened))
+                results.append(job.run(open_state))
                 if time.monotonic() > until:
                     break
         return results
-
-    def _on_worker_done(self, jobs: Sequence[_Job], working: asyncio.Future[list[_Result]]) -> None:
-        self._running -= 1
-        results = working.result()
-        for job, result in zip(jobs, results, strict=False):
-            job.settle(result)
-        not_started = jobs[len(results) :]
-        self._waiting.extendleft(reversed(not_started))  # back to the front of the queue, in their original order
-        self._start_workers()
 
 
 class _UnresolvedRefError(Exception):
     """Interrupts planning. The arguments are the repository and the ref to fetch."""
 
 
-class _Result(Frozen, kw_only=False):
-    value: Any
-    error: Exception | None = None
-
-
-class _Job(Frozen, kw_only=False):
-    """Queued work. A worker thread calls `result`, and the event loop then passes that to `settle`."""
-
-    project: str
-    work: Callable[[Catalogue], Any]
-    answer: asyncio.Future[Any]
-    is_small: bool
-    is_for_stranger: bool
-
-    def result(self, opened: Callable[[], sqlite3.Connection]) -> _Result:
-        if self.answer.done():  # the client disconnected
-            return _Result(value=None)
-        try:
-            catalogue = _untrusted_catalogue if self.is_for_stranger else _catalogue
-            return _Result(self.work(catalogue(opened, self.project)))
-        except Exception as error:
-            return _Result(value=None, error=error)
-
-    def settle(self, result: _Result) -> None:
-        if self.answer.done():
-            return
-        if result.error is not None:
-            self.answer.set_exception(result.error)
-        else:
-            self.answer.set_result(result.value)
-
-
-def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalogue:
-    """Return a project's actions. Calling the result with a name looks up that action.
-
-    `opened` returns the connection to the state, and opens it on the first call.
-    """
+def _catalogue(open_state: OpenState, project: str) -> Catalogue:
+    """Return a project's actions. Calling the result with a name looks up that action."""
 
     def names() -> Iterator[str]:
         yield from predefined_actions()
-        yield from action_queries.names(opened(), project, _NAMES_MAX)
+        yield from action_queries.names(open_state(), project, _NAMES_MAX)
 
     return Catalogue(
-        lambda name: action_queries.newest(opened(), project, name) or predefined_action(name),
+        lambda name: action_queries.newest(open_state(), project, name) or predefined_action(name),
         names,
-        secret_rules=lambda name: secret_queries.read_rules(opened(), project, name),
+        secret_rules=lambda name: secret_queries.read_rules(open_state(), project, name),
     )
 
 
-def _untrusted_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalogue:
+def _untrusted_catalogue(open_state: OpenState, project: str) -> Catalogue:
     """Return the actions that an untrusted pipeline file may use: predefined ones, and those registered with
     `--untrusted`.
 
     Other actions appear not to exist.
     """
-    find_any = _catalogue(opened, project)
-    allowed_names = cache(lambda: action_queries.open_names(opened(), project))
+    find_any = _catalogue(open_state, project)
+    allowed_names = cache(lambda: action_queries.open_names(open_state(), project))
     return Catalogue(
         lambda name: find_any(name) if name in allowed_names() else predefined_action(name),
         lambda: [*predefined_actions(), *allowed_names()[:_NAMES_MAX]],
@@ -825,19 +717,3 @@ def finding_view(finding: Finding) -> FindingAnswer:
         "column": finding.column,
         "action": finding.action,
     }
-
-
-def _key_of_version_6(plan: Plan) -> str:
-    """Return a key of the plan that masters before command version 6 cannot follow, or ""."""
-    # `Task.refusal` is of version 6 too. Planning sets it, for example, if it cannot determine the files for `changed`.
-    has_refusal = any(task.refusal for task in plan.tasks)
-    if has_refusal or any(one.has_changed for one in plan.fingerprints):
-        return "changed"
-    if any(task.is_retirement for task in plan.tasks):
-        return "retires"
-    for task in plan.tasks:
-        for step in task.steps():
-            for use in step.secrets:
-                if use.name.startswith(PROVIDER_TOKEN):
-                    return "provider_token"
-    return ""

@@ -24,25 +24,23 @@ from pistage.core import codec, limits
 from pistage.core.commands import Leg, Resolution, ResolveTasks
 from pistage.core.definition.readers.matrix import LegValues
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.core.paths.filters import expression_of_list
-from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.splits import SPLIT_NUMBER, Share
 from pistage.core.plans.variants import task_of_job
-from pistage.core.reuse.files import digest_of_files
-from pistage.core.splitting.partition import divide, listing_of, matching_files, units_of
+from pistage.core.splitting.partition import divide, listing_of, units_of
 from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.due_work import DueWorkers
 from pistage.master.consensus.replica import Replica
-from pistage.master.planning.runtime_expressions import groups_read, load_due_task, resolution_of
+from pistage.master.planning.runtime_expressions import DueTask, groups_read, load_due_task, resolution_of
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.slots import RepositorySlots
+from pistage.master.splitting.run_files import GitUnavailableError, SplitFileLister
 from pistage.master.state.queries import split_queries, task_queries
 from pistage.master.state.queries.repositories import repository_queries
-from pistage.value import replace
+from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
@@ -51,8 +49,14 @@ _GIT_PATIENCE_S: Final = 600.0
 _GIT_RETRY_S: Final = 15.0
 
 
-class _GitUnavailableError(PistageError):
-    """The commit could not be fetched, but a later try may succeed."""
+class _DueSplit(Frozen):
+    """A task whose files are to be divided now, with what is needed of its run."""
+
+    task: DueTask
+    task_json: str
+    plan_json: str
+    pipeline: tuple[str, ...]  # (repository id, project, name), under which the timings of the files are stored
+    repository: StoredRepository | None
 
 
 class SplitResolver:
@@ -62,7 +66,9 @@ class SplitResolver:
         self._replica = replica
         self._contents = contents
         self._slots = RepositorySlots(replica, _RUNS_AT_ONCE)
-        self._workers = DueWorkers(replica, self._due, self._resolve_patiently, waiting="test splitting is delayed")
+        self._workers = DueWorkers(
+            replica, self._due_runs, self._resolve_with_retries, waiting="test splitting is delayed"
+        )
 
     async def serve(self) -> None:
         """Resolve tasks as they become due, until cancelled."""
@@ -70,13 +76,13 @@ class SplitResolver:
 
     async def resolve_due(self) -> bool:
         """Resolve one due task of each run, and return whether there was any. Simulations use this, not `serve`."""
-        return any([await self._resolve(run_id) for run_id in await self._due()])
+        return any([await self._resolve(run_id) for run_id in await self._due_runs()])
 
-    async def _due(self) -> list[str]:
+    async def _due_runs(self) -> list[str]:
         async with self._replica.reader.single() as snapshot:
             return await task_queries.runs_due_to_split(snapshot)
 
-    async def _resolve_patiently(self, run_id: str) -> bool:
+    async def _resolve_with_retries(self, run_id: str) -> bool:
         """Resolve a run's next due task, and retry while its Git server is unavailable.
 
         No slot is held between tries. If the server is still unavailable after the deadline, the task fails.
@@ -85,113 +91,79 @@ class SplitResolver:
         deadline = now() + _GIT_PATIENCE_S
         while now() < deadline:
             try:
-                return await self._resolve(run_id, may_wait=True)
-            except _GitUnavailableError as problem:
+                return await self._resolve(run_id, will_retry=True)
+            except GitUnavailableError as problem:
                 log.warning("run=%s test splitting is delayed: %s", run_id, problem.message)
             await asyncio.sleep(_GIT_RETRY_S)
         return await self._resolve(run_id)
 
-    async def _resolve(self, run_id: str, *, may_wait: bool = False) -> bool:
+    async def _resolve(self, run_id: str, *, will_retry: bool = False) -> bool:
         """Create the jobs of a run's next due task, or fail that task. Return False if no task is due.
 
-        With `may_wait`, an unavailable Git server raises `_GitUnavailableError` instead of failing the task.
+        With `will_retry`, an unavailable Git server raises `GitUnavailableError` instead of failing the task.
         """
         async with self._slots.hold(run_id):
-            async with self._replica.reader.snapshot() as snapshot:
-                row = await task_queries.due_to_split(snapshot, run_id)
-                run = await split_queries.run(snapshot, run_id)
-                if row is None or run is None:
-                    return False
-                dependencies_read = await asyncio.to_thread(groups_read, row["spec"])
-                due = await load_due_task(snapshot, row, dependencies_read)
-                plan_json, repository_id, project, pipeline_name = run
-                pipeline = (repository_id, project, pipeline_name)
-                repository = await repository_queries.with_id(snapshot, repository_id) if repository_id else None
-            resolution = await asyncio.to_thread(resolution_of, due)
+            due = await self._load_due_split(run_id)
+            if due is None:
+                return False
+            resolution = await asyncio.to_thread(resolution_of, due.task)  # its legs have no shares yet
             try:
-                if resolution.legs:
-                    git = codec.from_json(Plan, plan_json).git
-                    divider = _Divider(self._replica, _Source(self._contents, git, repository), pipeline)
-                    resolution = await divider.with_shares(resolution, codec.from_json(Task, row["spec"]))
+                resolution = await self._add_shares(resolution, due)
             except PistageError as problem:
-                if may_wait and isinstance(problem, _GitUnavailableError):
+                if will_retry and isinstance(problem, GitUnavailableError):
                     raise
-                resolution = replace(resolution, legs=(), failure=problem.message[: limits.REASON_CHARS_MAX])
+                resolution = _as_failure(resolution, problem.message[: limits.REASON_CHARS_MAX])
             except Exception as bug:  # an exception would stop this leader, and then each of its successors
                 log.exception("run=%s cannot divide the files of task %d", run_id, resolution.position)
-                resolution = replace(
-                    resolution, legs=(), failure=f"its files could not be divided: {type(bug).__name__}"
-                )
+                resolution = _as_failure(resolution, f"its files could not be divided: {type(bug).__name__}")
         await self._replica.propose(ResolveTasks(resolutions=(resolution,)))
         return True
 
+    async def _load_due_split(self, run_id: str) -> _DueSplit | None:
+        async with self._replica.reader.snapshot() as snapshot:
+            row = await task_queries.due_to_split(snapshot, run_id)
+            run = await split_queries.run(snapshot, run_id)
+            if row is None or run is None:
+                return None
+            dependencies_read = await asyncio.to_thread(groups_read, row["spec"])
+            task = await load_due_task(snapshot, row, dependencies_read)
+            plan_json, repository_id, project, pipeline_name = run
+            repository = await repository_queries.with_id(snapshot, repository_id) if repository_id else None
+        return _DueSplit(
+            task=task,
+            task_json=row["spec"],
+            plan_json=plan_json,
+            pipeline=(repository_id, project, pipeline_name),
+            repository=repository,
+        )
 
-class _Source:
-    """The files of one run's commit or working tree."""
-
-    def __init__(self, contents: ContentDigests, git: GitFacts | None, repository: StoredRepository | None) -> None:
-        if git is None or (repository is None and git.event is not GitEvent.LOCAL):
-            raise PistageError(Code.NOT_FOUND, "its files cannot be divided, because the run has no repository")
-        self._contents = contents
-        self._git = git
-        self._repository = repository
-        self._paths: list[str] = []  # caches the listing of an upload or a commit
-
-    async def files_of(self, task: Task) -> tuple[list[str], str]:
-        """Return the matching files of a job's checkout, and for `reuse` a digest of the whole checkout."""
-        assert task.split is not None and task.checkout is not None, "the planner has checked this"
-        # A task with `reuse` checks out only the files in `reuse.paths`, so no others can be divided.
-        patterns = task.reuse.paths if task.reuse else task.split.patterns
-        if self._git.remote is not None:  # a working tree that was uploaded with `pistage run --remote`
-            paths, digest = await self._read_upload(self._git.remote.bundle, task)
-        elif self._repository is None:  # a working tree on this machine
-            has_submodules = task.checkout.has_submodules
-            digests = await self._contents.of_tree(self._git.directory, patterns, has_submodules=has_submodules)
-            paths = list(digests)
-            digest = digest_of_files(sorted(digests), digests)
-        else:
-            paths, digest = await self._read_commit(self._repository, task)
-        checked_out = filter(expression_of_list(patterns).fullmatch, paths)
-        return await asyncio.to_thread(matching_files, task.split, checked_out), digest
-
-    async def _read_upload(self, bundle: str, task: Task) -> tuple[list[str], str]:
-        self._paths = self._paths or await self._contents.paths_in_upload(bundle)
-        if task.reuse is None:
-            return self._paths, ""
-        [selected] = await self._contents.of_upload(bundle, [task.reuse.paths])
-        return self._paths, selected.digest
-
-    async def _read_commit(self, repository: StoredRepository, task: Task) -> tuple[list[str], str]:
-        contents = self._contents
-        commit = self._git.commit
-        try:
-            self._paths = self._paths or await contents.paths_in(repository, commit)
-            digest = ""
-            if task.reuse:
-                [digest] = await contents.of_commit(repository, commit, [task.reuse.paths])
-        except PistageError as problem:
-            error = _GitUnavailableError if problem.code is Code.UNAVAILABLE else PistageError
-            raise error(problem.code, f"the files of the commit are unknown: {problem.message}") from None
-        return self._paths, digest
+    async def _add_shares(self, resolution: Resolution, due: _DueSplit) -> Resolution:
+        if not resolution.legs:
+            return resolution
+        git = codec.from_json(Plan, due.plan_json).git
+        divider = _Divider(self._replica, SplitFileLister(self._contents, git, due.repository), due.pipeline)
+        return await divider.with_shares(resolution, codec.from_json(Task, due.task_json))
 
 
 class _Divider:
-    """Divides the files of one task, separately for each combination of a surrounding matrix."""
+    """Divides the files of one task, separately for each combination of a surrounding matrix.
 
-    def __init__(self, replica: Replica, source: _Source, pipeline: tuple[str, ...]) -> None:
+    A task with a matrix of two Python versions and a `split` into three jobs has six legs. Each version is one
+    "combination", whose three jobs get all files between them.
+    """
+
+    def __init__(self, replica: Replica, lister: SplitFileLister, pipeline: tuple[str, ...]) -> None:
         self._replica = replica
-        self._source = source
+        self._lister = lister
         self._pipeline = pipeline
-        self._partitions: dict[str, tuple[int, ...]] = {}
+        self._partitions: dict[str, tuple[int, ...]] = {}  # the partitions to store, by a digest of their inputs
 
-    async def with_shares(self, made: Resolution, task: Task) -> Resolution:
-        """Return the resolution `made` with a share in each job, skipping jobs without files. Raises PistageError."""
-        # A task can have both a `matrix` and a `split`. With two Python versions and three jobs, there are six legs.
-        # The files are divided once for each version, which is a "combination" of the other matrix values.
+    async def with_shares(self, resolution: Resolution, task: Task) -> Resolution:
+        """Return `resolution` with a share in each job, skipping jobs without files. Raises PistageError."""
         shares: dict[str, Sequence[Share]] = {}  # by combination
         legs: list[Leg] = []
         size = 0
-        for leg in made.legs:
+        for leg in resolution.legs:
             if leg.skip_reason is not None:
                 legs.append(leg)
                 continue
@@ -210,30 +182,36 @@ class _Divider:
                 raise PistageError(Code.TOO_LARGE, f"the file names of its jobs exceed {most} MiB: use several tasks")
             reason = None if share.files else "there are fewer files than jobs"
             legs.append(replace(leg, values=filled, skip_reason=reason))
-        return replace(made, legs=tuple(legs), partitions=self._partitions)
+        return replace(resolution, legs=tuple(legs), partitions=self._partitions)
 
     async def _shares(self, task: Task, title: str) -> list[Share]:
         """Divide the files of one combination, and return the share of each job. `title` names the combination."""
         assert task.split is not None and task.matrix is not None, "the planner has checked this"
-        files, checkout_digest = await self._source.files_of(task)
-        units = await asyncio.to_thread(units_of, task.split, files)
+        files = await self._lister.files_of(task)
+        units = await asyncio.to_thread(units_of, task.split, files.paths)
         jobs = task.matrix.split_jobs
-        key = hashlib.sha256(json.dumps([self._pipeline, title, checkout_digest, jobs, units]).encode()).hexdigest()
+        inputs = [self._pipeline, title, files.checkout_digest, jobs, units]
+        key = hashlib.sha256(json.dumps(inputs).encode()).hexdigest()
         async with self._replica.reader.snapshot() as snapshot:
             times_ms = await split_queries.times_ms(snapshot, self._pipeline, title)
             # A job's share is part of its reuse key, so a new partition would prevent reuse. While no file changes, the
             # stored partition is therefore kept, even if newer timings would give a better balance.
-            numbers = await split_queries.partition(snapshot, key) if task.reuse and not task.reuse.is_fresh else []
-        if not numbers:
-            numbers = await asyncio.to_thread(divide, units, times_ms, jobs)
+            may_reuse = task.reuse is not None and not task.reuse.is_fresh
+            partition = await split_queries.partition(snapshot, key) if may_reuse else []
+        if not partition:
+            partition = await asyncio.to_thread(divide, units, times_ms, jobs)
         if task.reuse is not None:
-            self._partitions[key] = tuple(numbers)
+            self._partitions[key] = tuple(partition)
         divided: list[list[str]] = [[] for _ in range(jobs)]
-        for unit, number in zip(units, numbers, strict=True):
+        for unit, number in zip(units, partition, strict=True):
             divided[number - 1].append(unit)
-        listing = listing_of(files)  # a digest, by which an agent detects that its workspace has other files
-        # `max(numbers)` is the number of jobs that have files, which is lower than `jobs` if there are too few files.
-        return [Share(files=tuple(one), listing=listing, title=title, jobs=max(numbers)) for one in divided]
+        listing = listing_of(files.paths)  # a digest, by which an agent detects that its workspace has other files
+        # `max(partition)` is the number of jobs that have files, which is lower than `jobs` if there are too few files.
+        return [Share(files=tuple(one), listing=listing, title=title, jobs=max(partition)) for one in divided]
+
+
+def _as_failure(resolution: Resolution, reason: str) -> Resolution:
+    return replace(resolution, legs=(), failure=reason)
 
 
 def _with_share(values: Sequence[str], job: Task, share: Share) -> tuple[str, ...]:

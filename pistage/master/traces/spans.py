@@ -1,5 +1,11 @@
 """Builds the trace spans of a finished run, following OpenTelemetry's semantic conventions for CI/CD.
 
+    run
+      task                 a matrix job or a called task is the child of another task
+        attempt            only if the task had several
+          step
+        phase              such as the wait for an agent; a sibling of the task if it began before the task
+
 Spans contain no reasons, notes or commands, because those may quote parameters and logs.
 """
 
@@ -18,9 +24,10 @@ from pistage.core.phases import Phase, PhaseInterval, totals_ms
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.values.parameters import loads
-from pistage.master.state.database import Reader
+from pistage.master.state.database import Reader, Snapshot
 from pistage.master.state.queries import phase_queries, trace_queries
 from pistage.master.traces.otlp import Attributes, TraceSpan
+from pistage.value import Frozen
 from pistage.wire.trace_ids import span_id_of, trace_id_of
 
 _RESULTS: Final[Mapping[str, str]] = {
@@ -51,38 +58,54 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
     root = _run_span(run, url)
     yield root
     parents: dict[int | None, TraceSpan] = {None: root}  # by task position; None is the parent of top-level tasks
-    # The jobs of a matrix share the plan of their matrix task, so its step names are loaded only once for all of them.
-    step_names_position = None  # the position of the task that `step_names` was loaded from
-    step_names = {}
+    step_names = _StepNameCache()
     for task, name in zip(tasks, _task_names(tasks, run["source"]), strict=True):
-        position = task["position"]
         parent = parents[task["parent"]]
-        plan_position = position if task["leg_of"] is None else task["leg_of"]  # `leg_of` is a job's matrix task
         async with reader.snapshot() as snapshot:
-            attempts = await trace_queries.attempts(snapshot, run_id, position)
-            if attempts and step_names_position != plan_position:
-                step_names = _step_names(await trace_queries.plan_of_task(snapshot, run_id, plan_position))
-                step_names_position = plan_position
+            attempts = await trace_queries.attempts(snapshot, run_id, task["position"])
+            if attempts:
+                await step_names.load(snapshot, run_id, task)
         phases = times.phases_of(task["name"])
-        # A name that `_task_names` has hidden must not appear in the URL either.
-        task_url = url.update_query(task=name) if name == task["name"] else url
-        attributes = {
-            "cicd.pipeline.task.name": name,
-            "cicd.pipeline.task.run.id": f"{run_id}/{position}",
-            "cicd.pipeline.task.run.url.full": str(task_url),
-            **_outcome("cicd.pipeline.task.run.result", task["state"], task["failure"]),
-            **(_placement(attempts[-1]) if attempts else {}),
-            "pistage.task.reused_from": task["kept_from"],  # the earlier run that supplied the task's result
-            **{f"pistage.phase.{phase}_ms": ms for phase, ms in totals_ms(phases).items()},
-        }
-        task_span = _child(parent, span_id_of(run_id, position), name, task, attributes)
-        parents[position] = task_span
+        attributes = _task_attributes(task, name, run_id=run_id, run_url=url, attempts=attempts, phases=phases)
+        task_span = _child(parent, span_id_of(run_id, task["position"]), name, task, attributes)
+        parents[task["position"]] = task_span
         yield task_span
-        async for span in _below_task(reader, task_span, attempts, step_names):
+        async for span in _attempt_and_step_spans(reader, task_span, attempts, step_names.by_step_id):
             yield span
         if attempts:
             for span in _phase_spans(task_span, phases, outer=parent):
                 yield span
+
+
+class _StepNameCache:
+    """Holds the span names of one task's steps. The jobs of a matrix share one plan, which is thus loaded only once."""
+
+    def __init__(self) -> None:
+        self.by_step_id: dict[str, str] = {}
+        self._position: int | None = None  # of the task whose plan was loaded
+
+    async def load(self, snapshot: Snapshot, run_id: str, task: Row) -> None:
+        matrix_position = task["leg_of"]  # NULL unless the task is a matrix job
+        position = task["position"] if matrix_position is None else matrix_position
+        if position != self._position:
+            self.by_step_id = _step_names(await trace_queries.plan_of_task(snapshot, run_id, position))
+            self._position = position
+
+
+def _task_attributes(
+    task: Row, span_name: str, *, run_id: str, run_url: URL, attempts: Sequence[Row], phases: Sequence[PhaseInterval]
+) -> Attributes:
+    # A name that `_task_names` has hidden must not appear in the URL either.
+    url = run_url.update_query(task=span_name) if span_name == task["name"] else run_url
+    return {
+        "cicd.pipeline.task.name": span_name,
+        "cicd.pipeline.task.run.id": f"{run_id}/{task['position']}",
+        "cicd.pipeline.task.run.url.full": str(url),
+        **_outcome("cicd.pipeline.task.run.result", task["state"], task["failure"]),
+        **(_placement(attempts[-1]) if attempts else {}),
+        "pistage.task.reused_from": task["kept_from"],  # the earlier run that supplied the task's result
+        **{f"pistage.phase.{phase}_ms": ms for phase, ms in totals_ms(phases).items()},
+    }
 
 
 def _phase_spans(task: TraceSpan, phases: Sequence[PhaseInterval], *, outer: TraceSpan) -> Iterator[TraceSpan]:
@@ -91,15 +114,16 @@ def _phase_spans(task: TraceSpan, phases: Sequence[PhaseInterval], *, outer: Tra
     A task's span starts when the task is first assigned to an agent. A phase that began earlier would not fit into that
     span, so it becomes a child of `outer`, the task's own parent.
     """
-    for number, one in enumerate(phases):
-        if one.phase is not Phase.STEP and one.end - one.start >= _PHASE_MIN_MS:
-            parent = outer if one.start < task.start else task
-            times = {"started_at": one.start, "finished_at": one.end}
-            attributes = {"pistage.phase": one.phase.value, "pistage.task": task.name}
-            yield _child(parent, span_id_of(task.id, number), one.phase.replace("_", " "), times, attributes)
+    for number, interval in enumerate(phases):
+        if interval.phase is Phase.STEP or interval.end - interval.start < _PHASE_MIN_MS:
+            continue
+        parent = outer if interval.start < task.start else task
+        times = {"started_at": interval.start, "finished_at": interval.end}
+        attributes = {"pistage.phase": interval.phase.value, "pistage.task": task.name}
+        yield _child(parent, span_id_of(task.id, number), interval.phase.replace("_", " "), times, attributes)
 
 
-async def _below_task(
+async def _attempt_and_step_spans(
     reader: Reader, task: TraceSpan, attempts: Sequence[Row], step_names: Mapping[str, str]
 ) -> AsyncIterator[TraceSpan]:
     """Yield the trace spans for the steps of a task.
@@ -107,15 +131,11 @@ async def _below_task(
     If the task had several attempts, each attempt also gets a span, which is the parent of that attempt's step spans.
     """
     for attempt in attempts:
-        # `is_returned` marks an attempt that was moved to another agent before it started.
         parent = task
         if len(attempts) > 1:
-            key = "pistage.attempt.result"
-            result = {key: "moved"} if attempt["is_returned"] else _outcome(key, attempt["state"], attempt["failure"])
-            attributes = {**_placement(attempt), **result}
-            parent = _child(task, span_id_of(attempt["id"]), f"attempt {attempt['number']}", attempt, attributes)
+            parent = _attempt_span(task, attempt)
             yield parent
-        if attempt["is_returned"]:  # no step was started
+        if attempt["is_returned"]:  # it was moved to another agent before any step started
             continue
         async with reader.single() as snapshot:
             steps = await trace_queries.steps(snapshot, attempt["id"])
@@ -124,6 +144,13 @@ async def _below_task(
                 result = _outcome("pistage.step.result", step["state"], step["failure"] or attempt["failure"])
                 attributes = {"pistage.step.id": step["id"], "process.exit.code": step["exit_code"], **result}
                 yield _child(parent, span_id_of(attempt["id"], step["id"]), name, step, attributes)
+
+
+def _attempt_span(task: TraceSpan, attempt: Row) -> TraceSpan:
+    key = "pistage.attempt.result"
+    result = {key: "moved"} if attempt["is_returned"] else _outcome(key, attempt["state"], attempt["failure"])
+    attributes = {**_placement(attempt), **result}
+    return _child(task, span_id_of(attempt["id"]), f"attempt {attempt['number']}", attempt, attributes)
 
 
 def _run_span(run: Row, url: URL) -> TraceSpan:
@@ -181,6 +208,11 @@ def _placement(attempt: Row) -> Attributes:
     return {**worker, "pistage.runtime": attempt["runtime"], "pistage.attempt.number": attempt["number"]}
 
 
+class _TaskName(Frozen):
+    real: str
+    exported: str
+
+
 def _task_names(tasks: Sequence[Row], source: str) -> Iterator[str]:
     """Yield the span name of each task.
 
@@ -190,19 +222,20 @@ def _task_names(tasks: Sequence[Row], source: str) -> Iterator[str]:
 
     If the job calls another pipeline, the names of the called tasks start with the job's exported name.
     """
-    # By position: a task's real name and its exported name. A child's real name starts with that of its parent.
-    names: dict[int | None, tuple[str, str]] = {None: ("", "")}
-    counts = Counter[int | None]()  # the children seen so far, by the position of their parent
+    names: dict[int | None, _TaskName] = {None: _TaskName(real="", exported="")}  # by position
+    child_counts = Counter[int | None]()  # the children seen so far, by the position of their parent
     for task in tasks:
         parent = task["parent"]
-        counts[parent] += 1
-        real_parent_name, exported_parent_name = names[parent]
+        child_counts[parent] += 1
+        parent_name = names[parent]
         values = {} if parent is None else texts_of(loads(task["matrix"] or "{}"))
-        is_literal = all(text in source for text in values.values())
-        suffix = task["name"].removeprefix(real_parent_name) if is_literal else f":#{counts[parent]}"
-        name = exported_parent_name + suffix
-        names[task["position"]] = task["name"], name
-        yield name
+        if all(text in source for text in values.values()):
+            suffix = task["name"].removeprefix(parent_name.real)  # a child's name starts with that of its parent
+        else:
+            suffix = f":#{child_counts[parent]}"
+        name = _TaskName(real=task["name"], exported=parent_name.exported + suffix)
+        names[task["position"]] = name
+        yield name.exported
 
 
 def _step_names(task: Task | None) -> dict[str, str]:

@@ -1,12 +1,9 @@
-"""Admits a retry or a rollback under the rules that a new run of the same pipeline would meet.
+"""Admits a retry or a rollback under the rules that a new run of the same pipeline would meet today.
 
-A rollback is a retry that repeats an earlier deployment. `admit`, which new runs pass too, isolates an untrusted run
-and refuses a full concurrency group. It restricts an untrusted run further if the pipeline file may not be the
-project's own. The trigger decides that: a file from a webhook or an `after` trigger is the project's own.
-
-An `Origin` says who and what starts a run. Its `stranger` is the external contributor whose code the run executes. Runs
-with different values of `stranger` share neither caches nor concurrency groups. A "remote" run executes a working tree
-that a user has uploaded. A `Draft` is a plan together with the database rows from which its run is created.
+A rollback is a retry that repeats an earlier deployment. `admit_retry` rebuilds the `Origin` of the retried run, which
+says who and what started it, and brings it up to date. For example, a run becomes untrusted if its repository has
+stopped trusting its branch. The run then passes `admit` as a new run does, which isolates an untrusted run and refuses
+a full concurrency group.
 """
 
 from __future__ import annotations
@@ -47,30 +44,18 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
     Raise PistageError if a new run would be refused.
     """
     origin = _origin_of(tx, command)
-    if head.remote is not None:
-        # A remote run must not have the same name as the pipelines of a repository.
+    if head.remote is not None:  # a remote run, which executes a working tree that a user has uploaded
         uploaded_trees.refuse_if_name_taken(tx, origin.project, head.remote)
-    if head.remote is not None and origin.stranger != untrusted.remote_contributor(tx.db, command.owner, head.remote):
-        # One user uploaded the code, and another retries it. A unique `stranger` isolates the run from both of them.
-        origin = replace(origin, stranger=f"run {command.run_id}")
+    origin = _isolate_from_uploader(tx, command, origin, head)
     if command_version(tx.db) < versions.ENVIRONMENT_RULES_SINCE:
-        # Older masters treat every pipeline file outside a repository as the project's own, like that of a run that
-        # `after` has started (`Starter.RUN`). All masters must decide alike, so do the same.
-        origin = replace(origin, trigger=Trigger(kind=Starter.REPOSITORY if origin.repository_id else Starter.RUN))
-    elif head.git is not None:
-        # Newer masters keep the real trigger, and apply the repository's current rules for forks and untrusted runs.
-        row = tx.db.execute(_SETTINGS, (origin.repository_id,)).fetchone()
-        if row:
-            settings: Repository = codec.from_json(Repository, row[0])
-            _refuse_closed_fork(origin, head.git, forks=settings.forks)
-            rules = UntrustedRules.of(settings, is_strict=is_strict(tx.db, origin.project))
-            git = _marked(tx, origin, head.git, rules)
-            origin = replace(origin, is_untrusted=origin.is_untrusted or git.is_untrusted)
-            head = replace(head, git=git)
+        origin = _with_trigger_of_older_masters(origin)
+    else:
+        origin, head = _apply_repository_rules(tx, origin, head)
     if not command.rolls_back or command_version(tx.db) < versions.PAUSES_SINCE:
         # Two runs must not work on the same scheduled time at once. From `PAUSES_SINCE` on, a rollback is exempt.
         schedule_results.refuse_if_running(tx, head.scheduled)
-    origin, admitted = admit(tx, origin, [(command.retry_of, draft_of(tx, head))])  # takes a list of runs
+    runs = [(command.retry_of, draft_of(tx, head))]  # a draft is a plan with the rows from which its run is created
+    origin, admitted = admit(tx, origin, runs)
     _, draft = admitted[0]
     if draft.plan.refusal:  # for example, the run is untrusted and uses an action that does not allow such runs
         hint = "start a new run without it, or open it with pistage action put FILE --untrusted"
@@ -99,7 +84,40 @@ def _origin_of(tx: Transaction, command: c.RetryRun) -> Origin:
     )
 
 
-def _marked(tx: Transaction, origin: Origin, git: GitFacts, rules: UntrustedRules) -> GitFacts:
+def _isolate_from_uploader(tx: Transaction, command: c.RetryRun, origin: Origin, head: Plan) -> Origin:
+    """If one user retries a remote run that another has uploaded, isolate the retry from both of them.
+
+    Runs with different values of `stranger` share neither caches nor concurrency groups, so it gets a unique one.
+    """
+    if head.remote is not None and origin.stranger != untrusted.remote_contributor(tx.db, command.owner, head.remote):
+        return replace(origin, stranger=f"run {command.run_id}")
+    return origin
+
+
+def _with_trigger_of_older_masters(origin: Origin) -> Origin:
+    """Replace the real trigger with one for which `admit` decides as older masters do. All masters must agree.
+
+    `admit` restricts an untrusted run further if its pipeline file may not be the project's own. Older masters treat
+    every file outside a repository as the project's own, like that of a run that `after` has started (`Starter.RUN`).
+    """
+    return replace(origin, trigger=Trigger(kind=Starter.REPOSITORY if origin.repository_id else Starter.RUN))
+
+
+def _apply_repository_rules(tx: Transaction, origin: Origin, head: Plan) -> tuple[Origin, Plan]:
+    """Apply the current rules of the run's repository for forks and untrusted runs, if it has a repository."""
+    if head.git is None:
+        return origin, head
+    row = tx.db.execute(_SETTINGS, (origin.repository_id,)).fetchone()
+    if not row:
+        return origin, head
+    settings: Repository = codec.from_json(Repository, row[0])
+    _refuse_closed_fork(origin, head.git, forks=settings.forks)
+    rules = UntrustedRules.of(settings, is_strict=is_strict(tx.db, origin.project))
+    git = _mark_if_untrusted(tx, origin, head.git, rules)
+    return replace(origin, is_untrusted=origin.is_untrusted or git.is_untrusted), replace(head, git=git)
+
+
+def _mark_if_untrusted(tx: Transaction, origin: Origin, git: GitFacts, rules: UntrustedRules) -> GitFacts:
     """Return `git`, marked as untrusted if the repository's `rules` distrust its branch, pull request or pusher."""
     if git.event is not GitEvent.MANUAL:
         return rules.marked(git)

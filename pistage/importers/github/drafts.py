@@ -1,12 +1,17 @@
 """The working state of the GitHub importer: the job that is being converted, and a step that uses an action.
 
-A `Draft` is a dict that becomes a part of the generated pipeline file. A term is an evaluated `${{ }}` expression: a
-`KnownTerm` is known during the import, and a `RunningTerm` only while a step runs. `conversion.spend` charges work to
-a budget that limits the import's time, at one unit for every 100 characters of text.
+Each supported action has an `ActionConverter`, which receives an `ActionStep`. It takes the inputs that it understands
+from the step, and records their effects in the `JobDraft`. A converter for an invented action shows the pattern:
 
-An `ExpressionScope` evaluates expressions once for each matrix job whose index is in its `jobs`. A step's scope may
-have fewer of them than its job's scope. `KnownTerm.texts` has the results by that index. So `job` is always the GitHub
-job, and `jobs` are the combinations of its matrix.
+    def _deploy(step: ActionStep) -> str:
+        step.ignore("verbose")                     # drop an input, and tell the user
+        target = step.word(step.source("target"))  # take an input, and convert it to shell text
+        step.need("kubectl")                       # add a tool to the task
+        return f'kubectl apply -f "{target}"'      # the script that replaces the action
+
+A `Draft` is a dict that becomes a part of the generated pipeline file. A `Term` is an evaluated `${{ }}` expression;
+see `expressions`. `job` is always the GitHub job, whereas `scope.jobs` has the indexes of the combinations of its
+matrix, the "matrix jobs". A step's scope may have fewer of them than its job's scope.
 """
 
 from __future__ import annotations
@@ -51,6 +56,7 @@ class JobDraft(Mutable):
     earlier: Mapping[str, object]  # the jobs that this job needs, directly or indirectly
     defaults: dict[str, str]  # the defaults for scripts: `shell` and `working-directory`
     is_needed: bool = True  # another job may need this one
+
     # The language whose official image the task gets, such as "rust". It is "container" if the job names its own
     # image, and "" while no image is chosen.
     language: str = ""
@@ -62,6 +68,8 @@ class JobDraft(Mutable):
     tools: dict[str, dict[int, str]] = field(default_factory=dict)
     set_up: set[str] = field(default_factory=set)  # the languages and programs that actions have set up
     runs_programs: bool = False  # a script may need more than the image has
+
+    # What the converters of different steps need to know of each other.
     caches: list[Draft] = field(default_factory=list)  # the caches to restore before the next script
     restored: dict[str, Draft] = field(default_factory=dict)  # the caches of `actions/cache/restore`, by `path`
     scripts: list[str] = field(default_factory=list)  # the scripts converted so far
@@ -73,9 +81,9 @@ class JobDraft(Mutable):
 
     def is_read_later(self, text: str) -> bool:
         """Return whether any key of a later step contains `text`, in any case."""
-        written = repr([text_values(one) for one in self.later])
-        self.conversion.spend(len(written) // 100)
-        return text.lower() in written.lower()
+        later_text = repr([text_values(step) for step in self.later])
+        self.conversion.spend(len(later_text) // 100)  # the import's time budget has one unit per 100 characters
+        return text.lower() in later_text.lower()
 
     def later_scripts(self) -> str:
         """Return the scripts of the steps after the current one, as they are written."""
@@ -115,6 +123,8 @@ class ActionStep(Frozen):
         """Return whether all matrix jobs run the step, with no condition other than `state`."""
         return self.is_certain and len(self.scope.jobs) == len(self.job.scope.jobs)
 
+    # --- taking the inputs of the action ---------------------------------------------------------------------------
+
     def source(self, key: str) -> str:
         """Return the `with` input `key` of a GitHub action as written, without evaluating its expressions.
 
@@ -141,6 +151,17 @@ class ActionStep(Frozen):
         entries = (one.strip() for one in re.findall(rf"(?:{EMBEDDED}|[^{separators}])+", source))
         return [one for one in entries if one and not one.startswith("#")]
 
+    def ignore(self, keys: str, reason: str = "it does not change the result") -> None:
+        """Drop the inputs in the space-separated `keys`, which affect how the action works but not its result.
+
+        An entry `key=value` drops the input only if it has that value.
+        """
+        for entry in keys.split():
+            key, _, value = entry.partition("=")  # `value` is "" if the entry applies to every value
+            if key in self.given and value in {"", self.given[key]}:
+                del self.given[key]
+                self.job.conversion.drop(self.at, f"'{key}' of {self.name}: {reason}")
+
     def disclose(self, key: str) -> None:
         """Turn `secrets.NAME` into `vars.NAME` in the input `key`, which holds image names. Those are public.
 
@@ -151,9 +172,20 @@ class ActionStep(Frozen):
                 self.given[key] = re.sub(rf"\bsecrets\.{name}\b", f"vars.{name}", self.given[key])
                 self.say(f"an image name cannot contain a secret, so secrets.{name} became vars.{name}")
 
+    # --- passing values to the converted step ----------------------------------------------------------------------
+
     def word(self, source: str) -> str:
         """Convert a string with expressions to shell text for use inside double quotes."""
         return "".join(map(self.scope.word, self.scope.terms(source)))
+
+    def exports(self, variables: Mapping[str, str]) -> str:
+        """Pass inputs to the step's script in environment variables, given as in `{"username": "HUB_USER"}`.
+
+        Return `export` commands for the values that only the shell can compute. Put them at the start of the script.
+        All other values are added to the step's `env` or `secrets`. Unlike `export`, this does not use `preparation`.
+        """
+        assignments = (self.scope.set_variable(name, self.source(key)) for key, name in variables.items())
+        return "".join(f"export {one}\n" for one in assignments if one)
 
     def value(self, source: str, variable: str) -> str | Draft:
         """Convert a string with expressions to a Pistage template, if its value is known before the steps run.
@@ -183,35 +215,18 @@ class ActionStep(Frozen):
         """Add a line to the script that runs before the step."""
         self.preparation["run"] = f"{self.preparation.get('run', '')}{line}\n"
 
+    # --- effects on the job and on the report ----------------------------------------------------------------------
+
     def provide(self, outputs: Mapping[str, Term]) -> None:
         """Make the action's outputs available to the expressions of later steps."""
         named = {f"steps.{self.id.lower()}.outputs.{name}": term for name, term in outputs.items() if self.id}
         self.job.contexts.values = {**self.job.contexts.values, **named}
 
-    def ignore(self, keys: str, reason: str = "it does not change the result") -> None:
-        """Drop the inputs in the space-separated `keys`, which affect how the action works but not its result.
-
-        An entry `key=value` drops the input only if it has that value.
-        """
-        for entry in keys.split():
-            key, _, value = entry.partition("=")  # `value` is "" if the entry applies to every value
-            if key in self.given and value in {"", self.given[key]}:
-                del self.given[key]
-                self.job.conversion.drop(self.at, f"'{key}' of {self.name}: {reason}")
-
-    def exports(self, variables: Mapping[str, str]) -> str:
-        """Pass inputs to the step's script in environment variables, given as in `{"username": "HUB_USER"}`.
-
-        Return `export` commands for the values that only the shell can compute. Put them at the start of the script.
-        All other values are added to the step's `env` or `secrets`. Unlike `export`, this does not use `preparation`.
-        """
-        assignments = (self.scope.set_variable(name, self.source(key)) for key, name in variables.items())
-        return "".join(f"export {one}\n" for one in assignments if one)
-
     def need(self, *tools: str) -> None:
         """Add the tools that the action's commands call, in any version ("*") unless a set-up action chooses one."""
-        for name in (one for one in tools if one not in self.job.toolchains):
-            self.job.tools.setdefault(name, dict.fromkeys(self.job.scope.jobs, "*"))
+        for name in tools:
+            if name not in self.job.toolchains:
+                self.job.tools.setdefault(name, dict.fromkeys(self.job.scope.jobs, "*"))
 
     def say(self, message: str) -> None:
         """Tell the user how the converted step behaves differently from the action."""

@@ -1,18 +1,22 @@
-"""Partial evaluation of GitHub Actions expressions. The parts that cannot be evaluated become templates or shell code.
+"""Converts GitHub Actions expressions, by evaluating each one as early as possible.
 
-A value is known either during the import, for each matrix job (`KnownTerm`), or when the run is planned
-(`PlannedTerm`), or only while the steps run (`RunningTerm`).
+The value of an expression is a *term*. Its class says when the value is known:
 
-A parsed expression (`Tree`) is a tuple of an operator and its operands. `github.ref == 'x'` is
-`("==", ("name", "github", "ref"), ("value", "x"))`. A function's name is in lowercase and ends with `()`, and `[` is
-indexing. `OPERATIONS` has a Python function for each supported operator and function, which computes it for constants.
+    class          known                     example               becomes
+    KnownTerm      during the import         matrix.os             one constant for each matrix job
+    PlannedTerm    when the run is planned   github.sha            a Pistage expression, .git.commit
+    RunningTerm    while the step runs       secrets.TOKEN         shell code, ${SECRET_TOKEN-}
 
-Calls of `conversion.spend` charge the work to a budget, which bounds the time that an import can take. One unit is
-about one operation for one matrix job, or 100 characters of text.
+An operation is known as late as its latest operand. For example, comparing a secret with a constant gives a bash test.
 
-Pistage expressions are built as strings, in which "true" and "false" are the constant conditions. `both`, `either` and
-`negated` combine conditions with and, or and not. `literal` quotes a string, and `atom` puts an expression in
-parentheses if necessary. `among(".x", ["a", "b"])` is `.x in ['a', 'b']`. The operator `~` concatenates strings.
+The input is a `Tree`, a tuple of an operator and its operands: `github.ref == 'x'` is
+`("==", ("name", "github", "ref"), ("value", "x"))`. Functions, such as "contains()", are operators too.
+
+Pistage expressions are built as strings. `both`, `either` and `negated` are and, or and not, with "true" and "false" as
+the constants. `literal` quotes a string, `atom` adds parentheses if necessary, and the operator `~` concatenates.
+
+`conversion.spend` charges work to a budget that bounds the time of an import. One unit is about one operation for one
+matrix job, or 100 characters of text.
 """
 
 from __future__ import annotations
@@ -43,18 +47,26 @@ from pistage.value import Frozen, field, replace
 IS_QUEUED: Final = ".git.event == 'pull_request' and .git.ref | starts_with('refs/heads/')"
 _CHARS_MAX: Final = 4_000  # size of a converted expression, which may repeat its operands
 _TERM_CHARS_MAX: Final = 5 * _CHARS_MAX  # size of a term's `repr`; several of its fields may repeat the expression
-#: String comparisons, each as a template expression (on lowercased operands) and as a bash test.
-_TESTS: Final = {
-    "==": ("{} == {}", '[[ "{}" == "{}" ]]'),
-    "contains()": ("{1} in {0}", '[[ "{}" == *"{}"* ]]'),
-    "startswith()": ("{} | starts_with({})", '[[ "{}" == "{}"* ]]'),
-    "endswith()": ("{} | ends_with({})", '[[ "{}" == *"{}" ]]'),
-}
 #: The labels of a pull request in lowercase, because GitHub ignores their case. A label has no line break.
 _LABELS: Final = '(.git.pull_request.labels | join("\\n") | lower | split("\\n"))'
 #: A test such as `.needs.a.state in ['failed', 'lost']`. Captures the left side, the operator and the right side.
 _STATE_TEST: Final = re.compile(r"(\.needs\S+\.state) (==|in|!=) ('\w+'|\[[\w', ]+\])")
 _FINAL_STATES: Final = ("succeeded", "failed", "lost", "cancelled", "skipped")
+
+
+class _Comparison(Frozen):
+    """The two translations of a string comparison, as format strings."""
+
+    template: str  # a Pistage expression, whose operands are in lowercase
+    bash: str
+
+
+_COMPARISONS: Final = {
+    "==": _Comparison(template="{left} == {right}", bash='[[ "{left}" == "{right}" ]]'),
+    "contains()": _Comparison(template="{right} in {left}", bash='[[ "{left}" == *"{right}"* ]]'),
+    "startswith()": _Comparison(template="{left} | starts_with({right})", bash='[[ "{left}" == "{right}"* ]]'),
+    "endswith()": _Comparison(template="{left} | ends_with({right})", bash='[[ "{left}" == *"{right}" ]]'),
+}
 
 
 class KnownTerm(Frozen, kw_only=False):
@@ -182,12 +194,6 @@ class ExpressionScope(Frozen):
     in `jobs`. Some expressions become shell code that reads an environment variable. That variable is added to `step`,
     the Pistage step being generated.
 
-    The main methods convert as follows:
-
-    - From a workflow string: `term` gives its `Term`, and `terms` one for each part. `text` gives a constant string,
-      `texts` one for each matrix job (`ByJob`), and `template` a Pistage template.
-    - From a `Term`: `planned` gives a Pistage expression, `word` shell text, and `test` a bash condition.
-
     `rows` holds the matrix values of each job, and expresses a difference between jobs in terms of `.matrix`. Suppose
     that job 0 has `os: a` and job 1 has `os: b`. For the strings `{0: "a", 1: "b"}`, `rows.name_of` is then "os", and
     `rows.template` is `{{ .matrix.os }}`. `rows.condition([0], [0, 1])` holds for job 0 among those two jobs.
@@ -202,8 +208,7 @@ class ExpressionScope(Frozen):
     # `look_up` evaluates `success()`, `failure()` and `cancelled()`.
     outcome: str = "success"
 
-    def constant(self, value: Any) -> KnownTerm:
-        return KnownTerm(dict.fromkeys(self.jobs, value))
+    # --- converting a string of the workflow -----------------------------------------------------------------------
 
     def terms(self, text: str) -> list[Term]:
         """Split a GitHub Actions string into literal text and `${{ }}` expressions, and return each part's value."""
@@ -242,283 +247,9 @@ class ExpressionScope(Frozen):
         """Convert a string with GitHub expressions to a Pistage template."""
         term = self.term(text)
         if self.is_constant(term):
-            return self._template(term)
+            return self._template_of(term)
         # Convert the parts separately, so that literal text stays outside the braces, as in `node:{{ .matrix.v }}`.
-        return "".join(map(self._template, self.terms(text)))
-
-    def _template(self, term: Term) -> str:
-        if isinstance(term, KnownTerm):
-            self._spend_on_matrix_search(term)
-            return self.rows.template(term.texts)
-        planned = self.planned(term)
-        return planned.template or f"{{{{ {planned.expression} }}}}"
-
-    def _spend_on_matrix_search(self, term: KnownTerm) -> None:
-        """Charge the budget for expressing the values of `term` in terms of the matrix variables."""
-        distinct_values = len(set(term.texts.values()))
-        self.conversion.spend(len(self.jobs) * len(self.rows.names) * distinct_values // 10)
-
-    def is_constant(self, term: Term) -> bool:
-        """Return whether `term` is known during the import and equal for all matrix jobs."""
-        return isinstance(term, KnownTerm) and len(set(map(repr, term.values.values()))) == 1
-
-    def jobs_with(self, term: KnownTerm) -> list[int]:
-        """Return the indexes of the matrix jobs in which `term`, an evaluated GitHub Actions expression, is true."""
-        return [job for job in self.jobs if is_true(term.values[job])]
-
-    def evaluate(self, tree: Tree) -> Term:
-        """Evaluate a parsed GitHub expression as far as possible."""
-        match tree:
-            # fromJSON(steps.ID.outputs.json).labels['NAME'], a label in the output of docker/metadata-action
-            case ("[", ("[", ("fromjson()", ("name", "steps", *path)), ("value", "labels")), ("value", str(label))):
-                tree = ("name", "steps", *path, "labels", label)  # evaluated below, like any other name
-            # contains(github.event.pull_request.labels.*.name, ITEM)
-            case ("contains()", ("name", "github", "event", "pull_request", "labels", "*", "name"), item):
-                return self._has_label(self.evaluate(item))
-        return self._evaluate_by_name(tree)
-
-    def _evaluate_by_name(self, tree: Tree) -> Term:
-        """Evaluate an expression according to its outermost operator or function."""
-        name, *operands = tree
-        self.conversion.spend(len(self.jobs))
-        if name == "value":
-            return self.constant(operands[0])
-        if name == "always()" and not operands:
-            return self.constant(value=True)
-        if name in {"cancelled()", "success()", "failure()"} and not operands:
-            is_assumed_status = name == f"{self.outcome}()"
-            return self.constant(is_assumed_status) if self.outcome else self.look_up(self, tree)
-        match tree:
-            case ("format()", ("value", form), *arguments):
-                return self._formatted(text_of(form), [self.evaluate(argument) for argument in arguments])
-        arity = 1 if name in {"!", "fromjson()"} else 2
-        if name not in OPERATIONS or len(operands) != arity:
-            return self.look_up(self, tree)
-        return self._evaluate_operator(name, operands)
-
-    def _evaluate_operator(self, name: str, operands: Sequence[Tree]) -> Term:
-        """Evaluate the operands of `name`, an operator or function of `OPERATIONS`, and apply it to them."""
-        left = self.evaluate(operands[0])
-        if name in {"&&", "||"} and isinstance(left, KnownTerm) and _has_same_truth_in_all_jobs(left):
-            # The left side is true for all matrix jobs or for none, so the operator short-circuits as on GitHub.
-            is_left_true = is_true(left.values[self.jobs[0]])
-            is_decided = is_left_true if name == "||" else not is_left_true
-            return left if is_decided else self.evaluate(operands[1])
-        term = self._operation(name, [left, *map(self.evaluate, operands[1:])])
-        if not isinstance(term, KnownTerm) and len(repr(term)) > _TERM_CHARS_MAX:
-            raise NotConvertedError("the expression is too long")
-        return term
-
-    def _has_label(self, label: Term) -> PlannedTerm:
-        self._check_strings("contains()", [label])
-        is_pull = self.planned(self.look_up(self, ("name", "github", "event", "pull_request"))).truth
-        has_label = f"{self._lower(label)} in {_LABELS}"
-        has_any_label = ".git.pull_request.labels"  # without labels, `_LABELS` would be a list of one empty string
-        return planned_condition(both([is_pull, negated(IS_QUEUED), has_any_label, has_label]))
-
-    def _formatted(self, form: str, terms: Sequence[Term]) -> Term:
-        """Evaluate `format(form, terms...)`, in which `{0}` is the first term, and `{{` and `}}` are literal braces."""
-        replacements: dict[str, Term] = {"{{": self.constant("{"), "}}": self.constant("}")}
-        for index, term in enumerate(terms):
-            replacements[f"{{{index}}}"] = term
-        parts = [part for part in re.split(r"(\{\{|\}\}|\{\d+\})", form) if part]
-        return self.joined([replacements.get(part) or self.constant(part) for part in parts])
-
-    def joined(self, terms: Sequence[Term]) -> Term:
-        """Concatenate the evaluated parts of a workflow string into one value.
-
-        The result is a constant, a template expression or shell code, depending on when its parts are known.
-        """
-        known = [one.texts for one in terms if isinstance(one, KnownTerm)]
-        if len(known) == len(terms):
-            self.conversion.spend(sum(len(text) for texts in known for text in texts.values()) // 100)
-            return KnownTerm({job: "".join(texts[job] for texts in known) for job in self.jobs})
-        self.conversion.spend(sum(len(repr(one)) for one in terms) // 100)
-        if len(terms) == 1 and isinstance(terms[0], RunningTerm) and terms[0].word:
-            return terms[0]  # it is already a string, and keeps its `secret`
-        if any(isinstance(one, RunningTerm) for one in terms):
-            word = "".join(map(self.word, terms))
-            return RunningTerm(word, f'[[ -n "{word}" ]]')
-        if len(terms) > 1:
-            return planned_text(" ~ ".join(atom(self.planned(one).expression) for one in terms))
-        return _stringified(self.planned(terms[0]))
-
-    def _operation(self, name: str, terms: Sequence[Term]) -> Term:
-        known = [one.values for one in terms if isinstance(one, KnownTerm)]
-        if len(known) == len(terms):
-            return KnownTerm({job: OPERATIONS[name](*(values[job] for values in known)) for job in self.jobs})
-        if name == "!=":
-            return self._operation("!", [self._operation("==", terms)])
-        if any(isinstance(one, RunningTerm) for one in terms):
-            return self._in_shell(name, terms)
-        if name in {"!", "&&", "||"}:
-            return _logic(name, *map(self.planned, terms))
-        return self._compare(name, terms)
-
-    def _compare(self, name: str, terms: Sequence[Term]) -> PlannedTerm:
-        """Convert a comparison, such as `==` or `contains()`, of values that are known when the run is planned."""
-        first, last = terms[0], terms[-1]
-        if name == "contains()" and (is_member := self._test_membership(first, last)) is not None:
-            return is_member
-        # `==` is symmetric, so its constant may come first.
-        subject, other = (last, first) if name == "==" and isinstance(first, KnownTerm) else (first, last)
-        if (by_case := self._test_each_case(name, subject, other)) is not None:
-            return by_case
-        test = self._test_strings(name, terms)
-        # Workflows compare the repository with a constant so that forks skip a job. A local run has no repository, but
-        # is the user's own, so it passes the test.
-        if _variable_of(subject).startswith("GITHUB_REPOSITORY") and self.is_constant(other):
-            test = either([test, ".git.event == 'local'"])
-        return planned_condition(test)
-
-    def _test_membership(self, container: Term, wanted: Term) -> PlannedTerm | None:
-        """Convert `contains(LIST, wanted)` to one `==` test for each item. Return None unless the items are known."""
-        if isinstance(container, PlannedTerm) and container.items is not None:
-            equalities = (self._compare("==", [item, wanted]).truth for item in container.items)
-            return planned_condition(either_state(equalities))
-        if isinstance(container, KnownTerm):
-            items = container.values[self.jobs[0]]
-            if isinstance(items, list) and self.is_constant(container):
-                tests = (self._operation("==", [wanted, self.constant(item)]) for item in items)
-                return planned_condition(either(self.planned(test).truth for test in tests))
-        return None
-
-    def _test_each_case(self, name: str, subject: Term, other: Term) -> PlannedTerm | None:
-        """Compare each possible value of `subject` with the constant `other` now, during the import.
-
-        For example, `github.event_name == 'push'` becomes the condition under which the event's name is "push". Return
-        None if `subject` has no list of possible values, or `other` is not a constant.
-        """
-        if name not in _TESTS or not isinstance(subject, PlannedTerm) or not subject.cases:
-            return None
-        if not isinstance(other, KnownTerm) or not self.is_constant(other):
-            return None
-        constant = other.values[self.jobs[0]]
-        conditions = [when for value, when in subject.cases.items() if OPERATIONS[name](value, constant)]
-        is_always_true = len(conditions) == len(subject.cases)
-        return planned_condition("true" if is_always_true else either(conditions))
-
-    def _test_strings(self, name: str, terms: Sequence[Term]) -> str:
-        """Return a template expression that applies the comparison `name` to two strings."""
-        self._check_strings(name, terms)
-        left, right = map(self._lower, terms)  # GitHub compares strings without regard to case
-        if _variable_of(terms[0]) == "GITHUB_REF" and right.startswith(("'refs/heads", "'refs/tags")):
-            # `.git.ref` is shorter than the exact translation of `github.ref`. The two differ only in the suffix of a
-            # pull request's ref, which cannot matter in a comparison with a branch or a tag.
-            left = ".git.ref | lower"
-        template_form, _ = _TESTS[name]
-        return template_form.format(left, right)
-
-    def _check_strings(self, name: str, terms: Sequence[Term]) -> None:
-        """Raise `NotConvertedError` unless the GitHub operator or function `name` is a supported comparison and all its
-        operands are strings.
-
-        Other operands are not converted, because GitHub coerces them to numbers.
-        """
-        if name not in _TESTS or not all(map(_is_string, terms)):
-            raise NotConvertedError(f"'{name}' is converted only for constant values, or as a string comparison")
-
-    def _lower(self, term: Term) -> str:
-        if isinstance(term, KnownTerm) and self.is_constant(term):
-            return literal(term.texts[self.jobs[0]].lower())
-        return f"{atom(self.planned(term).expression)} | lower"
-
-    def _in_shell(self, name: str, terms: Sequence[Term]) -> RunningTerm:
-        """Convert an operation to bash, because at least one operand is known only while the step runs."""
-        if name == "!":
-            return RunningTerm(word=None, test=f"! {{ {self.test(terms[0])}; }}", is_boolean=True)
-        if name in {"&&", "||"}:
-            word = self._with_default(terms[0], terms[1]) if name == "||" else None
-            is_boolean = all(
-                one.is_boolean if isinstance(one, RunningTerm) else _is_boolean(self.planned(one)) for one in terms
-            )
-            return RunningTerm(
-                word, f"{{ {self.test(terms[0])} {name} {self.test(terms[1])}; }}", is_boolean=is_boolean
-            )
-        self._check_strings(name, terms)
-        _, bash_form = _TESTS[name]
-        return RunningTerm(word=None, test=bash_form.format(*map(self.word, terms)), is_boolean=True)
-
-    def _with_default(self, first: Term, second: Term) -> str | None:
-        """Return `${NAME:-second}`, the shell's form of `first || second`, or None if the operands do not allow it."""
-        if not isinstance(first, RunningTerm):
-            return None
-        variable = re.fullmatch(r"\$\{(\w+)-\}", first.word or "")  # exactly one variable: `${NAME-}`
-        if not variable or (isinstance(second, RunningTerm) and not second.word):
-            return None
-        default = self.word(second)
-        # Reject a default with a single quote or a backslash, which mean something else inside `${…}`. Also reject a
-        # `}` that comes before the first `$`: it closes no variable of the default, and so would end `${…}` early.
-        if not default or re.search(r"['\\]|^[^$]*\}", default):
-            return None
-        return f"${{{variable[1]}:-{default}}}"
-
-    def planned(self, term: Term) -> PlannedTerm:
-        """Convert `term`, an evaluated GitHub Actions expression, to a Pistage expression for a template or a
-        condition.
-
-        Raise `NotConvertedError` if only a running script can know its value.
-        """
-        if isinstance(term, RunningTerm):
-            raise NotConvertedError("secrets and values of earlier steps are known only in scripts: use it in 'run'")
-        if isinstance(term, PlannedTerm):
-            return term
-        self._spend_on_matrix_search(term)
-        truth = self.rows.condition(self.jobs_with(term), self.jobs)
-        if all(isinstance(value, bool) for value in term.values.values()):
-            return planned_condition(truth)
-        texts = term.texts
-        # If the value varies, read a matrix variable that has it, or else build `'a' if CONDITION else 'b'`.
-        otherwise, *others = dict.fromkeys(texts.values())  # the distinct values
-        name = self.rows.name_of(texts) if others else None
-        if name:
-            return PlannedTerm(f".matrix.{name}", truth, is_text=_is_string(term))
-        cases = ""
-        for text in others:
-            jobs = [job for job in texts if texts[job] == text]
-            cases += f"{literal(text)} if {self.rows.condition(wanted=jobs, jobs=texts.keys())} else "
-        return PlannedTerm(cases + literal(otherwise), truth, is_text=_is_string(term))
-
-    def test(self, term: Term) -> str:
-        """Convert `term`, an evaluated GitHub Actions expression, to a bash command that succeeds if the expression is
-        true.
-        """
-        if isinstance(term, RunningTerm):
-            self._bind_secret(term)
-            return term.test
-        # Pistage evaluates the condition, and passes "true" or "false" to the script in an environment variable.
-        condition = planned_condition(self.planned(term).truth)
-        return f'[[ "{self.word(condition)}" == true ]]'
-
-    def word(self, term: Term) -> str:
-        """Convert `term`, an evaluated GitHub Actions expression, to shell text for use inside double quotes, such as
-        `${NAME}`.
-
-        This may add an environment variable to the step.
-        """
-        if isinstance(term, RunningTerm):
-            if term.word is None:
-                raise NotConvertedError(
-                    "a test of values of earlier steps is converted only in 'if': move the test into the script"
-                )
-            self._bind_secret(term)
-            return term.word
-        if isinstance(term, KnownTerm) and not term.variable and self.is_constant(term):
-            return re.sub(r'[\\$`"]', r"\\\g<0>", term.texts[self.jobs[0]])  # escape what is special in double quotes
-        if term.variable:
-            return f"${{{term.variable}}}"
-        if isinstance(term, KnownTerm) and (name := self.rows.name_of(term.texts)):
-            return f"${{{matrix_variable_of(name)}}}"
-        return self._pass_in_new_variable(term)
-
-    def _pass_in_new_variable(self, term: Term) -> str:
-        """Add `term` to the step's `env` as `VALUE_n`, and return `${VALUE_n}`. Equal values share one variable."""
-        env = self.step.setdefault("env", {})
-        template = self._template(term)
-        equal = [name for name in env if name.startswith("VALUE_") and env[name] == template]
-        variable = equal[0] if equal else f"VALUE_{len(env) + 1}"
-        env[variable] = template
-        return f"${{{variable}}}"
+        return "".join(map(self._template_of, self.terms(text)))
 
     def set_variable(self, name: str, text: str) -> str:
         """Convert one entry of a GitHub `env` block, and return the shell code that the entry needs, if any.
@@ -539,19 +270,302 @@ class ExpressionScope(Frozen):
             raise NotConvertedError(f"a shell cannot set the variable {shortened(name)}")
         return ""
 
+    # --- building and inspecting terms -----------------------------------------------------------------------------
+
+    def constant(self, value: Any) -> KnownTerm:
+        return KnownTerm(dict.fromkeys(self.jobs, value))
+
     def secret(self, name: str) -> RunningTerm:
-        """Convert the GitHub Actions expression `secrets.NAME` to a read of the environment variable `SECRET_NAME` in
-        the step's shell.
+        """Convert `secrets.NAME` to a read of the environment variable `SECRET_NAME`."""
+        return replace(running_variable(_secret_variable(name)), secret=name)
+
+    def joined(self, terms: Sequence[Term]) -> Term:
+        """Concatenate the evaluated parts of a workflow string into one value.
+
+        The result is a constant, a template expression or shell code, depending on when its parts are known.
         """
-        return replace(running_variable(f"SECRET_{name.upper().replace('-', '_')}"), secret=name)
+        known = [one.texts for one in terms if isinstance(one, KnownTerm)]
+        if len(known) == len(terms):
+            self.conversion.spend(sum(len(text) for texts in known for text in texts.values()) // 100)
+            return KnownTerm({job: "".join(texts[job] for texts in known) for job in self.jobs})
+        self.conversion.spend(sum(len(repr(one)) for one in terms) // 100)
+        if len(terms) == 1 and isinstance(terms[0], RunningTerm) and terms[0].word:
+            return terms[0]  # it is already a string, and keeps its `secret`
+        if any(isinstance(one, RunningTerm) for one in terms):
+            word = "".join(map(self.word, terms))
+            return RunningTerm(word, f'[[ -n "{word}" ]]')
+        if len(terms) > 1:
+            return planned_text(" ~ ".join(atom(self.planned(one).expression) for one in terms))
+        return _as_string(self.planned(terms[0]))
+
+    def is_constant(self, term: Term) -> bool:
+        """Return whether `term` is known during the import and equal for all matrix jobs."""
+        return isinstance(term, KnownTerm) and len(set(map(repr, term.values.values()))) == 1
+
+    def jobs_with(self, term: KnownTerm) -> list[int]:
+        """Return the indexes of the matrix jobs in which `term` is true."""
+        return [job for job in self.jobs if is_true(term.values[job])]
+
+    # --- evaluating a parsed expression ----------------------------------------------------------------------------
+
+    def evaluate(self, tree: Tree) -> Term:
+        """Evaluate a parsed GitHub expression as far as possible."""
+        match tree:
+            # fromJSON(steps.ID.outputs.json).labels['NAME'], a label in the output of docker/metadata-action
+            case ("[", ("[", ("fromjson()", ("name", "steps", *path)), ("value", "labels")), ("value", str(label))):
+                tree = ("name", "steps", *path, "labels", label)  # evaluated below, like any other name
+            # contains(github.event.pull_request.labels.*.name, ITEM)
+            case ("contains()", ("name", "github", "event", "pull_request", "labels", "*", "name"), item):
+                return self._has_label(self.evaluate(item))
+        return self._evaluate_tree(tree)
+
+    def _evaluate_tree(self, tree: Tree) -> Term:
+        self.conversion.spend(len(self.jobs))
+        match tree:
+            case ("value", value):
+                return self.constant(value)
+            case ("always()",):
+                return self.constant(value=True)
+            case (status,) if self.outcome and status in {"success()", "failure()", "cancelled()"}:
+                return self.constant(status == f"{self.outcome}()")
+            case ("format()", ("value", form), *arguments):
+                return self._format(text_of(form), [self.evaluate(argument) for argument in arguments])
+        operator, *operands = tree
+        arity = 1 if operator in {"!", "fromjson()"} else 2
+        if operator in OPERATIONS and len(operands) == arity:
+            return self._evaluate_operator(operator, operands)
+        return self.look_up(self, tree)
+
+    def _format(self, form: str, terms: Sequence[Term]) -> Term:
+        """Evaluate `format(form, terms...)`, in which `{0}` is the first term, and `{{` and `}}` are literal braces."""
+        replacements: dict[str, Term] = {"{{": self.constant("{"), "}}": self.constant("}")}
+        for index, term in enumerate(terms):
+            replacements[f"{{{index}}}"] = term
+        parts = [part for part in re.split(r"(\{\{|\}\}|\{\d+\})", form) if part]
+        return self.joined([replacements.get(part) or self.constant(part) for part in parts])
+
+    def _evaluate_operator(self, operator: str, operands: Sequence[Tree]) -> Term:
+        """Evaluate the operands of `operator`, an operator or function of `OPERATIONS`, and apply it to them."""
+        left = self.evaluate(operands[0])
+        if operator in {"&&", "||"} and isinstance(left, KnownTerm) and _has_same_truth_in_all_jobs(left):
+            # The left side is true for all matrix jobs or for none, so the operator short-circuits as on GitHub.
+            is_left_true = is_true(left.values[self.jobs[0]])
+            is_decided = is_left_true if operator == "||" else not is_left_true
+            return left if is_decided else self.evaluate(operands[1])
+        term = self._apply(operator, [left, *map(self.evaluate, operands[1:])])
+        if not isinstance(term, KnownTerm) and len(repr(term)) > _TERM_CHARS_MAX:
+            raise NotConvertedError("the expression is too long")
+        return term
+
+    def _apply(self, operator: str, terms: Sequence[Term]) -> Term:
+        """Apply an operator now if all operands are known. Otherwise convert it to shell code or to an expression."""
+        known = [one.values for one in terms if isinstance(one, KnownTerm)]
+        if len(known) == len(terms):
+            return KnownTerm({job: OPERATIONS[operator](*(values[job] for values in known)) for job in self.jobs})
+        if operator == "!=":
+            return self._apply("!", [self._apply("==", terms)])
+        if any(isinstance(one, RunningTerm) for one in terms):
+            return self._apply_in_shell(operator, terms)
+        if operator in {"!", "&&", "||"}:
+            return _apply_logic(operator, *map(self.planned, terms))
+        return self._compare(operator, terms)
+
+    # --- comparisons that are decided when the run is planned ------------------------------------------------------
+
+    def _compare(self, operator: str, terms: Sequence[Term]) -> PlannedTerm:
+        """Convert a comparison, such as `==` or `contains()`, of values that are known when the run is planned."""
+        first, last = terms[0], terms[-1]
+        if operator == "contains()" and (is_member := self._test_membership(first, last)) is not None:
+            return is_member
+        # `==` is symmetric, so its constant may come first.
+        subject, other = (last, first) if operator == "==" and isinstance(first, KnownTerm) else (first, last)
+        if (by_case := self._test_each_case(operator, subject, other)) is not None:
+            return by_case
+        test = self._test_strings(operator, terms)
+        # Workflows compare the repository with a constant so that forks skip a job. A local run has no repository, but
+        # is the user's own, so it passes the test.
+        if _variable_of(subject).startswith("GITHUB_REPOSITORY") and self.is_constant(other):
+            test = either([test, ".git.event == 'local'"])
+        return planned_condition(test)
+
+    def _test_membership(self, container: Term, wanted: Term) -> PlannedTerm | None:
+        """Convert `contains(LIST, wanted)` to one `==` test for each item. Return None unless the items are known."""
+        if isinstance(container, PlannedTerm) and container.items is not None:
+            equalities = (self._compare("==", [item, wanted]).truth for item in container.items)
+            return planned_condition(either_state(equalities))
+        if isinstance(container, KnownTerm):
+            items = container.values[self.jobs[0]]
+            if isinstance(items, list) and self.is_constant(container):
+                tests = (self._apply("==", [wanted, self.constant(item)]) for item in items)
+                return planned_condition(either(self.planned(test).truth for test in tests))
+        return None
+
+    def _test_each_case(self, operator: str, subject: Term, other: Term) -> PlannedTerm | None:
+        """Compare each possible value of `subject` with the constant `other` now, during the import.
+
+        For example, `github.event_name == 'push'` becomes the condition under which the event's name is "push". Return
+        None if `subject` has no list of possible values, or `other` is not a constant.
+        """
+        if operator not in _COMPARISONS or not isinstance(subject, PlannedTerm) or not subject.cases:
+            return None
+        if not isinstance(other, KnownTerm) or not self.is_constant(other):
+            return None
+        constant = other.values[self.jobs[0]]
+        conditions = [when for value, when in subject.cases.items() if OPERATIONS[operator](value, constant)]
+        is_always_true = len(conditions) == len(subject.cases)
+        return planned_condition("true" if is_always_true else either(conditions))
+
+    def _test_strings(self, operator: str, terms: Sequence[Term]) -> str:
+        """Return a template expression that applies the comparison `operator` to two strings."""
+        self._check_strings(operator, terms)
+        left, right = map(self._lower, terms)  # GitHub compares strings without regard to case
+        if _variable_of(terms[0]) == "GITHUB_REF" and right.startswith(("'refs/heads", "'refs/tags")):
+            # `.git.ref` is shorter than the exact translation of `github.ref`. The two differ only in the suffix of a
+            # pull request's ref, which cannot matter in a comparison with a branch or a tag.
+            left = ".git.ref | lower"
+        return _COMPARISONS[operator].template.format(left=left, right=right)
+
+    def _has_label(self, label: Term) -> PlannedTerm:
+        self._check_strings("contains()", [label])
+        is_pull = self.planned(self.look_up(self, ("name", "github", "event", "pull_request"))).truth
+        has_label = f"{self._lower(label)} in {_LABELS}"
+        has_any_label = ".git.pull_request.labels"  # without labels, `_LABELS` would be a list of one empty string
+        return planned_condition(both([is_pull, negated(IS_QUEUED), has_any_label, has_label]))
+
+    def _check_strings(self, operator: str, terms: Sequence[Term]) -> None:
+        """Raise `NotConvertedError` unless `operator` is a supported comparison and all its operands are strings.
+
+        Other operands are not converted, because GitHub coerces them to numbers.
+        """
+        if operator not in _COMPARISONS or not all(map(_is_string, terms)):
+            raise NotConvertedError(f"'{operator}' is converted only for constant values, or as a string comparison")
+
+    def _lower(self, term: Term) -> str:
+        if isinstance(term, KnownTerm) and self.is_constant(term):
+            return literal(term.texts[self.jobs[0]].lower())
+        return f"{atom(self.planned(term).expression)} | lower"
+
+    # --- from a term to a Pistage expression -----------------------------------------------------------------------
+
+    def planned(self, term: Term) -> PlannedTerm:
+        """Convert a term to a Pistage expression for a template or a condition.
+
+        Raise `NotConvertedError` if only a running script can know its value.
+        """
+        if isinstance(term, RunningTerm):
+            raise NotConvertedError("secrets and values of earlier steps are known only in scripts: use it in 'run'")
+        if isinstance(term, PlannedTerm):
+            return term
+        return self._in_terms_of_matrix(term)
+
+    def _in_terms_of_matrix(self, term: KnownTerm) -> PlannedTerm:
+        """Convert the values of all matrix jobs to one expression that gives each job its own value."""
+        self._spend_on_matrix_search(term)
+        truth = self.rows.condition(self.jobs_with(term), self.jobs)
+        if all(isinstance(value, bool) for value in term.values.values()):
+            return planned_condition(truth)
+        texts = term.texts
+        # If the value varies, read a matrix variable that has it, or else build `'a' if CONDITION else 'b'`.
+        otherwise, *others = dict.fromkeys(texts.values())  # the distinct values
+        name = self.rows.name_of(texts) if others else None
+        if name:
+            return PlannedTerm(f".matrix.{name}", truth, is_text=_is_string(term))
+        cases = ""
+        for text in others:
+            jobs = [job for job in texts if texts[job] == text]
+            cases += f"{literal(text)} if {self.rows.condition(wanted=jobs, jobs=texts.keys())} else "
+        return PlannedTerm(cases + literal(otherwise), truth, is_text=_is_string(term))
+
+    def _template_of(self, term: Term) -> str:
+        if isinstance(term, KnownTerm):
+            self._spend_on_matrix_search(term)
+            return self.rows.template(term.texts)
+        planned = self.planned(term)
+        return planned.template or f"{{{{ {planned.expression} }}}}"
+
+    def _spend_on_matrix_search(self, term: KnownTerm) -> None:
+        """Charge the budget for expressing the values of `term` in terms of the matrix variables."""
+        distinct_values = len(set(term.texts.values()))
+        self.conversion.spend(len(self.jobs) * len(self.rows.names) * distinct_values // 10)
+
+    # --- from a term to shell code ---------------------------------------------------------------------------------
+
+    def test(self, term: Term) -> str:
+        """Convert a term to a bash command that succeeds if the term is true."""
+        if isinstance(term, RunningTerm):
+            self._bind_secret(term)
+            return term.test
+        # Pistage evaluates the condition, and passes "true" or "false" to the script in an environment variable.
+        condition = planned_condition(self.planned(term).truth)
+        return f'[[ "{self.word(condition)}" == true ]]'
+
+    def word(self, term: Term) -> str:
+        """Convert a term to shell text for use inside double quotes, such as `${NAME}`.
+
+        This may add an environment variable to the step.
+        """
+        if isinstance(term, RunningTerm):
+            if term.word is None:
+                raise NotConvertedError(
+                    "a test of values of earlier steps is converted only in 'if': move the test into the script"
+                )
+            self._bind_secret(term)
+            return term.word
+        if isinstance(term, KnownTerm) and not term.variable and self.is_constant(term):
+            return re.sub(r'[\\$`"]', r"\\\g<0>", term.texts[self.jobs[0]])  # escape what is special in double quotes
+        if term.variable:
+            return f"${{{term.variable}}}"
+        if isinstance(term, KnownTerm) and (name := self.rows.name_of(term.texts)):
+            return f"${{{matrix_variable_of(name)}}}"
+        return self._pass_in_new_variable(term)
+
+    def _apply_in_shell(self, operator: str, terms: Sequence[Term]) -> RunningTerm:
+        """Convert an operation to bash, because at least one operand is known only while the step runs."""
+        if operator == "!":
+            return RunningTerm(word=None, test=f"! {{ {self.test(terms[0])}; }}", is_boolean=True)
+        if operator in {"&&", "||"}:
+            left, right = terms
+            word = self._with_default(left, right) if operator == "||" else None
+            is_boolean = self._is_boolean_term(left) and self._is_boolean_term(right)
+            test = f"{{ {self.test(left)} {operator} {self.test(right)}; }}"
+            return RunningTerm(word=word, test=test, is_boolean=is_boolean)
+        self._check_strings(operator, terms)
+        left_word, right_word = map(self.word, terms)
+        test = _COMPARISONS[operator].bash.format(left=left_word, right=right_word)
+        return RunningTerm(word=None, test=test, is_boolean=True)
+
+    def _is_boolean_term(self, term: Term) -> bool:
+        return term.is_boolean if isinstance(term, RunningTerm) else _is_boolean(self.planned(term))
+
+    def _with_default(self, first: Term, second: Term) -> str | None:
+        """Return `${NAME:-second}`, the shell's form of `first || second`, or None if the operands do not allow it."""
+        if not isinstance(first, RunningTerm):
+            return None
+        variable = re.fullmatch(r"\$\{(\w+)-\}", first.word or "")  # exactly one variable: `${NAME-}`
+        if not variable or (isinstance(second, RunningTerm) and not second.word):
+            return None
+        default = self.word(second)
+        # Reject a default with a single quote or a backslash, which mean something else inside `${…}`. Also reject a
+        # `}` that comes before the first `$`: it closes no variable of the default, and so would end `${…}` early.
+        if not default or re.search(r"['\\]|^[^$]*\}", default):
+            return None
+        return f"${{{variable[1]}:-{default}}}"
+
+    def _pass_in_new_variable(self, term: Term) -> str:
+        """Add `term` to the step's `env` as `VALUE_n`, and return `${VALUE_n}`. Equal values share one variable."""
+        env = self.step.setdefault("env", {})
+        template = self._template_of(term)
+        equal = [name for name in env if name.startswith("VALUE_") and env[name] == template]
+        variable = equal[0] if equal else f"VALUE_{len(env) + 1}"
+        env[variable] = template
+        return f"${{{variable}}}"
 
     def _bind_secret(self, term: RunningTerm) -> None:
         if term.secret:
-            variable = f"SECRET_{term.secret.upper().replace('-', '_')}"
-            self.step.setdefault("secrets", {})[variable] = self.conversion.secret(term.secret)
+            self.step.setdefault("secrets", {})[_secret_variable(term.secret)] = self.conversion.secret(term.secret)
 
 
-def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> PlannedTerm:
+def _apply_logic(operator: str, left: PlannedTerm, right: PlannedTerm | None = None) -> PlannedTerm:
     """Convert `!`, `&&` or `||`.
 
     On GitHub, `&&` and `||` return an operand, so `a && 'x' || 'y'` is a conditional value.
@@ -559,17 +573,22 @@ def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> Pl
     if right is None:  # `!` has only one operand
         return planned_condition(negated(left.truth))
     operand_truths = [left.truth, right.truth]
-    truth = both(operand_truths) if name == "&&" else either_state(operand_truths)
+    truth = both(operand_truths) if operator == "&&" else either_state(operand_truths)
     if _is_boolean(left) and _is_boolean(right):
         return planned_condition(truth)
-    if name == "&&":
+    is_text = left.is_text and right.is_text
+    if operator == "&&":
         expression = f"{atom(right.expression)} if {left.truth} else {atom(left.expression)}"
-        return PlannedTerm(expression, truth, left.is_text and right.is_text, if_true=right.if_true or right.expression)
+        return PlannedTerm(expression, truth, is_text=is_text, if_true=right.if_true or right.expression)
     expression = f"{atom(left.if_true or left.expression)} if {left.truth} else {atom(right.expression)}"
-    return PlannedTerm(expression, truth, left.is_text and right.is_text)
+    return PlannedTerm(expression, truth, is_text=is_text)
 
 
-def _stringified(term: PlannedTerm) -> PlannedTerm:
+def _secret_variable(secret: str) -> str:
+    return f"SECRET_{secret.upper().replace('-', '_')}"
+
+
+def _as_string(term: PlannedTerm) -> PlannedTerm:
     """Convert a value to a string. A boolean becomes the word "true" or "false", and other values get "" appended."""
     if _is_boolean(term):
         return planned_choice({"true": term.truth}, "false")

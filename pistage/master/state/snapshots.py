@@ -1,5 +1,10 @@
-"""Snapshots: single-file copies of the live state database for other masters and for backups, verified chunk by chunk
-during transfer.
+"""Snapshots: single-file copies of the live state database, for other masters and for backups.
+
+A transfer takes three steps:
+
+1. `Snapshots.prepare` finds or creates a snapshot that is recent enough, and returns its `Manifest`.
+2. `Snapshots.part` returns each 1 MiB chunk, which the receiver verifies against the manifest with `write_part`.
+3. `Snapshots.release` allows the snapshot to be deleted.
 
 A snapshot's index, term and membership are always read from the file itself, never from its name or another file.
 """
@@ -58,22 +63,33 @@ class SnapshotProgress(Frozen):
 
 
 class _Copy(Mutable):
-    """A snapshot with its users. It is being created until `has_ended` is set, and then has a manifest or an error."""
+    """One snapshot, from the request to its deletion.
+
+    It is requested, then `is_started`, and finally `has_ended` with either a `manifest` or an `error`.
+    """
 
     source: Path
     users: set[str] = field(default_factory=set)
-    used_s: float = field(default_factory=time.monotonic)
+    last_used_s: float = field(default_factory=time.monotonic)
     is_started: bool = False
     done_bytes: int = 0
-    has_ended: asyncio.Event = field(default_factory=asyncio.Event)
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
     manifest: Manifest | None = None
     error: PistageError | None = None
 
     @property
-    def is_abandoned(self) -> bool:
-        return not self.users or time.monotonic() - self.used_s >= UNUSED_S
+    def has_ended(self) -> bool:
+        return self.ended.is_set()
 
-    def manifest_since(self, index: int) -> Manifest | None:
+    @property
+    def is_expired(self) -> bool:
+        return time.monotonic() - self.last_used_s >= UNUSED_S
+
+    @property
+    def is_abandoned(self) -> bool:
+        return not self.users or self.is_expired
+
+    def manifest_including(self, index: int) -> Manifest | None:
         """Return the manifest if the snapshot is ready and includes the Raft log entry `index`, or else None."""
         if self.manifest is not None and self.manifest.index >= index:
             return self.manifest
@@ -102,14 +118,14 @@ class Snapshots:
         If the snapshot is not ready within `wait_s`, return the progress instead. The work continues, also if the
         caller is cancelled. Raise PistageError `storage` if it fails, or DamagedError if the state is corrupt.
         """
-        copy = self._use(state_path, index, user)
+        copy = self._register_user(state_path, index, user)
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
-                while copy.manifest_since(index) is None:
-                    await wait_at_most(copy.has_ended, UNUSED_S / 2)
+                while copy.manifest_including(index) is None:
+                    await wait_at_most(copy.ended, UNUSED_S / 2)
                     # This keeps the snapshot from counting as unused. If it has turned out too old, another is started.
-                    copy = self._use(state_path, index, user)
-        if (manifest := copy.manifest_since(index)) is not None:
+                    copy = self._register_user(state_path, index, user)
+        if (manifest := copy.manifest_including(index)) is not None:
             return manifest
         return SnapshotProgress(
             done_bytes=copy.done_bytes, total_bytes=max(copy.done_bytes, page_copy.size_of(state_path))
@@ -122,7 +138,7 @@ class Snapshots:
         """
         for copy in tuple(self._copies):
             if copy.manifest is not None and copy.manifest.index == index:
-                copy.used_s = time.monotonic()
+                copy.last_used_s = time.monotonic()
                 with suppress(FileNotFoundError), self.path_of(index).open("rb", buffering=0) as file:
                     return os.pread(file.fileno(), PART_BYTES, number * PART_BYTES)
         raise PistageError(Code.NOT_FOUND, f"no snapshot at {index}", hint="ask for the newest one")
@@ -196,59 +212,66 @@ class Snapshots:
     async def _create_and_delete(self, group: asyncio.TaskGroup) -> None:
         while True:
             self._changed.clear()
-            await self._delete_unused()
+            await self._delete_abandoned()
             if self._copies and not self._copies[-1].is_started:
                 newest = self._copies[-1]
                 newest.is_started = True
-                group.create_task(self._make(newest))
+                group.create_task(self._create(newest))
             timeout_s = UNUSED_S / 10 if self._copies else None  # without snapshots, nothing can expire
             await wait_at_most(self._changed, timeout_s)
 
-    def _first_unused(self) -> _Copy | None:
+    def _first_abandoned(self) -> _Copy | None:
         for copy in self._copies:
-            if copy.has_ended.is_set() and copy.is_abandoned:
+            if copy.has_ended and copy.is_abandoned:
                 return copy
         return None
 
-    async def _delete_unused(self) -> None:
-        while copy := self._first_unused():
+    async def _delete_abandoned(self) -> None:
+        while copy := self._first_abandoned():
             self._copies.remove(copy)
             if copy.manifest is not None:
                 await run_in_thread(partial(self.path_of(copy.manifest.index).unlink, missing_ok=True))
 
-    def _use(self, state_path: Path, index: int, user: str) -> _Copy:
-        """Register `user` with the first snapshot that is recent enough or unfinished, and request one if none is.
+    def _register_user(self, state_path: Path, index: int, user: str) -> _Copy:
+        """Register `user` with a snapshot for the entry `index`, and return that snapshot.
 
         If the snapshot that `user` was waiting for has failed, raise its error instead.
         """
         if self._is_stopping:
             raise PistageError(Code.UNAVAILABLE, "this master is stopping", hint="try another master")
-        error = next((one.error for one in self._copies if one.error and user in one.users), None)
-        self.release(user)  # also wakes `serve`, which starts the new snapshot if one is added below
+        error = next((copy.error for copy in self._copies if copy.error and user in copy.users), None)
+        self.release(user)  # also wakes `serve`, which starts the new snapshot if one is requested below
         if error is not None:
             raise error
-        usable = (one for one in self._copies if not one.has_ended.is_set() or one.manifest_since(index) is not None)
-        copy = next(usable, None)
-        if copy is None:
-            copy = _Copy(source=state_path)
-            self._copies.append(copy)
+        copy = self._find_or_request(state_path, index)
         copy.users.add(user)
-        copy.used_s = time.monotonic()
+        copy.last_used_s = time.monotonic()
         return copy
 
-    async def _make(self, copy: _Copy) -> None:
-        fresh = self._directory / "new.db"
+    def _find_or_request(self, state_path: Path, index: int) -> _Copy:
+        """Return the first snapshot that includes the entry `index`, or may do so because it is unfinished."""
+        for copy in self._copies:
+            if not copy.has_ended or copy.manifest_including(index) is not None:
+                return copy
+        requested = _Copy(source=state_path)
+        self._copies.append(requested)
+        return requested
+
+    async def _create(self, copy: _Copy) -> None:
+        unfinished_path = self._directory / "new.db"
         try:
-            manifest = await run_in_thread(self._write, copy, fresh)
-            fresh.replace(self.path_of(manifest.index))
+            manifest = await run_in_thread(self._write_file, copy, unfinished_path)
+            unfinished_path.replace(self.path_of(manifest.index))
             copy.manifest = manifest
         except (PistageError, OSError, sqlite3.DatabaseError) as error:
             copy.error = _copy_error(copy.source, error)
-            await run_in_thread(partial(fresh.unlink, missing_ok=True))  # an incomplete copy may have filled the disk
-        copy.has_ended.set()
+            await run_in_thread(
+                partial(unfinished_path.unlink, missing_ok=True)
+            )  # an incomplete copy may have filled the disk
+        copy.ended.set()
         self._changed.set()
 
-    def _write(self, copy: _Copy, to: Path) -> Manifest:
+    def _write_file(self, copy: _Copy, to: Path) -> Manifest:
         progress = ProgressLog("creating a snapshot")
         size = page_copy.size_of(copy.source)
 
@@ -256,7 +279,7 @@ class Snapshots:
             """Record the progress, and return whether to abort the copy."""
             copy.done_bytes = done_bytes
             progress.report(done_bytes, size)
-            return self._is_stopping or time.monotonic() - copy.used_s >= UNUSED_S
+            return self._is_stopping or copy.is_expired
 
         self._directory.mkdir(parents=True, exist_ok=True)
         refuse_unless_copy_fits(copy.source)

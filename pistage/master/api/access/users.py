@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import secrets
 from sqlite3 import Row
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aiohttp import web
 
@@ -54,8 +54,8 @@ if TYPE_CHECKING:
     from pistage.master.sso.provider import IdentityProvider
 
 _SECRET_BYTES: Final = 32
-_EXPECTED: Final = '{"kind": "local" or "service", "is_operator": false, "password": text}, or nothing'
-_LINK: Final = '{"forge": URL, "account_id": text, "login": text}, or {"subject": text}'
+_EXPECTED_USER: Final = '{"kind": "local" or "service", "is_operator": false, "password": text}, or nothing'
+_EXPECTED_LINK: Final = '{"forge": URL, "account_id": text, "login": text}, or {"subject": text}'
 
 
 class UserHandlers(ClientHandlers, kw_only=False):
@@ -78,7 +78,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
             # One extra row shows whether there is another page.
             rows = await account_queries.users(snapshot, request.query.get("cursor", ""), limit + 1)
             cursor = rows[limit - 1]["name"] if len(rows) > limit else None
-            return await page(snapshot, [_shown(row) for row in rows[:limit]], cursor)
+            return await page(snapshot, [_user_view(row) for row in rows[:limit]], cursor)
 
     @Route(
         "PUT",
@@ -96,7 +96,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         name = request.match_info["name"]
         owner = self.callers.owner_of(request)
         check_user_name(name)
-        sent = await bodies.read(request, UserBody, expected=_EXPECTED)
+        sent = await bodies.read(request, UserBody, expected=_EXPECTED_USER)
         if sent.password is not None and sent.kind == "service":
             raise PistageError(Code.INVALID, "a service account has no password", hint="create a token for it")
         command = AddUser(
@@ -109,7 +109,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
             request_key=digest_of_request(request, owner, sent.kind, sent.is_operator, sent.password is None),
         )
         await self.replica.propose(command)
-        return http.answer(_shown(await self._load(name)), status=201)
+        return http.answer(_user_view(await self._load(name)), status=201)
 
     @Route("GET", "/api/v1/users/{name}/dependents", Permission.OPERATOR, By.READ, answers={200: UserDependents})
     @summary("""List what stops if a user is removed: everything that runs as the user, or whose credential they
@@ -147,7 +147,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         # Rejects a body such as {"is_operator": false}.
         await bodies.read(request, Body, expected="no body; use DELETE to remove the flag")
         await self.replica.propose(SetOperator(name=name, is_operator=True))
-        return http.answer(_shown(await self._load(name)))
+        return http.answer(_user_view(await self._load(name)))
 
     @Route("DELETE", "/api/v1/users/{name}/operator", Permission.OPERATOR, By.LEADER, answers={200: User})
     @summary("Remove a user's `operator` flag. 409 if it comes only from an SSO group.")
@@ -162,7 +162,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
                 hint="remove them from the group at the provider, or the group from `sso` of the masters",
             )
         await self.replica.propose(SetOperator(name=name, is_operator=False))
-        return http.answer(_shown(await self._load(name)))
+        return http.answer(_user_view(await self._load(name)))
 
     @Route("POST", "/api/v1/users/{name}/rename", Permission.OPERATOR, By.LEADER, body=RenameBody, answers={200: User})
     @summary("""Rename a user to {"name"}. They keep their roles, credentials, triggers and approvals. 409 if the name
@@ -170,7 +170,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
     async def rename(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, RenameBody, expected='{"name": text}')
         await self.replica.propose(RenameUser(name=request.match_info["name"], new_name=sent.name))
-        return http.answer(_shown(await self._load(sent.name)))
+        return http.answer(_user_view(await self._load(sent.name)))
 
     # This route takes no proof that the account belongs to the user, so only cluster administrators may use it. A link
     # applies to all projects, and Pistage relies on it to decide whether the user started a run.
@@ -179,7 +179,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
     {"account_id"}, the {"login"} or both. For single sign-on, give the user's {"subject"}.""")
     async def link(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        sent = await bodies.read(request, LinkBody, expected=_LINK)
+        sent = await bodies.read(request, LinkBody, expected=_EXPECTED_LINK)
         provider, account_id = await self._account_in(sent)
         if not (account_id or sent.login):
             raise PistageError(
@@ -188,20 +188,20 @@ class UserHandlers(ClientHandlers, kw_only=False):
         await self.replica.propose(
             LinkAccount(user=name, provider=provider, account_id=account_id, login=sent.login, is_sso=not sent.forge)
         )
-        return http.answer(_shown(await self._load(name)))
+        return http.answer(_user_view(await self._load(name)))
 
     @Route("POST", "/api/v1/users/{name}/unlink", Permission.OPERATOR, By.LEADER, body=LinkBody, answers={200: User})
     @summary("""Unlink a user's accounts at the Git provider {"forge"}: all, or those with the {"account_id"} or
     {"login"}. Unlinking the {"subject"} removes the user's single sign-on, sessions and roles from SSO groups.""")
     async def unlink(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        sent = await bodies.read(request, LinkBody, expected=_LINK)
+        sent = await bodies.read(request, LinkBody, expected=_EXPECTED_LINK)
         provider, account_id = await self._account_in(sent)
         row = await self._load(name)
         if row["subject"] is not None:  # without single sign-on, the user could lose their login or their SSO groups
             self._refuse_lockout(request)
         await self.replica.propose(UnlinkAccount(user=name, provider=provider, account_id=account_id, login=sent.login))
-        return http.answer(_shown(await self._load(name)))
+        return http.answer(_user_view(await self._load(name)))
 
     @Route(
         "POST",
@@ -258,7 +258,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         has_two_ids = bool(sent.subject and sent.account_id)
         if not names_one_provider or has_two_ids:
             raise PistageError(
-                Code.INVALID, f"expected {_LINK}", hint="`pistage forge ls` shows the URLs of Git providers"
+                Code.INVALID, f"expected {_EXPECTED_LINK}", hint="`pistage forge ls` shows the URLs of Git providers"
             )
         if sent.forge:
             return checked_url(sent.forge), sent.account_id
@@ -291,7 +291,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
             )
 
 
-def _shown(row: Row) -> User:
+def _user_view(row: Row) -> User:
     return {
         "name": row["name"],
         "kind": row["kind"],
@@ -313,30 +313,43 @@ def _by_project_and_rank(membership: list[str]) -> tuple[str, int]:
     return project, Role(role).rank
 
 
-def accounts_in(row: Row) -> list[LinkedAccount]:
-    """Return the linked accounts in a row of `account_queries.user`.
+class _AccountKey(NamedTuple):
+    """Identifies an account at a Git provider or at the single sign-on provider."""
 
-    An account is a pair of a provider and an id there. It comes from the single sign-on `subject`, which is
-    "ISSUER ID", or from `links`, a JSON list of [provider, id, login, is_self]. One account can have several logins.
-    """
-    issuer, _, sso_id = (row["subject"] or "").partition(" ")
-    sso_account = (provider_of(issuer), sso_id)
-    logins: dict[tuple[str, str], list[str]] = {sso_account: []} if sso_id else {}
-    links = json.loads(row["links"])
-    # `is_self` means that the user made the link, by logging in at the provider.
-    self_linked = {(provider, account_id) for provider, account_id, _, is_self in links if is_self}
-    distinct_links = {(provider, account_id, login) for provider, account_id, login, _ in links}
-    for provider, account_id, login in sorted(distinct_links):
-        of_account = logins.setdefault((provider, account_id), [])
-        if login:
-            of_account.append(login)
+    provider: str
+    account_id: str
+
+
+class _Link(NamedTuple):
+    """An item of the JSON column `links`. One account has several links if it has several logins."""
+
+    provider: str
+    account_id: str
+    login: str
+    is_self: bool  # the user made the link, by logging in at the provider
+
+    @property
+    def account(self) -> _AccountKey:
+        return _AccountKey(self.provider, self.account_id)
+
+
+def accounts_in(row: Row) -> list[LinkedAccount]:
+    """Return the linked accounts in a row of `account_queries.user`. A single sign-on account comes first."""
+    issuer, _, sso_id = (row["subject"] or "").partition(" ")  # the subject is "ISSUER ID"
+    sso_account = _AccountKey(provider_of(issuer), sso_id)
+    links = [_Link(*fields) for fields in json.loads(row["links"])]
+    accounts = [sso_account] if sso_id else []
+    accounts += sorted({link.account for link in links})
+    links_by_account: dict[_AccountKey, list[_Link]] = {account: [] for account in accounts}
+    for link in links:
+        links_by_account[link.account].append(link)
     return [
         {
-            "provider": provider,
-            "account_id": account_id,
-            "logins": names,
-            "is_sso": (provider, account_id) == sso_account,
-            "is_self": (provider, account_id) in self_linked,
+            "provider": account.provider,
+            "account_id": account.account_id,
+            "logins": sorted({link.login for link in account_links if link.login}),
+            "is_sso": account == sso_account,
+            "is_self": any(link.is_self for link in account_links),
         }
-        for (provider, account_id), names in logins.items()
+        for account, account_links in links_by_account.items()
     ]

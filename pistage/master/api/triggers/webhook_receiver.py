@@ -41,7 +41,7 @@ from pistage.master.triggers.webhook_inbox import WebhookInbox
 from pistage.master.web import http
 from pistage.master.web.client_address import address_of
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, asdict, replace
+from pistage.value import Frozen, Hidden, Mutable, asdict, replace
 from pistage.wire.deliveries import AcceptedDelivery, unpack_accepted
 
 _DUMMY_SECRET: Final = "\0" * 32  # used for unknown webhooks, so that timing does not reveal which exist
@@ -54,6 +54,22 @@ _RETRY_S: Final = 0.1
 
 class _SkippedError(Exception):
     """Signals that a delivery is skipped without a run. The message is the reason."""
+
+
+class _PendingRun(Frozen):
+    """A verified delivery for which the leader has yet to create the run."""
+
+    delivery: AcceptedDelivery
+    original: OriginalDelivery | None  # the raw request, if the leader may be of a release that needs it
+    wait_s: float  # how long to wait for the leader, before the delivery goes into the inbox
+
+
+class _SignedWebhook(Frozen):
+    """The webhook whose secret has signed a delivery."""
+
+    id: str
+    settings: Webhook
+    secret: Hidden[str]
 
 
 class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
@@ -81,8 +97,8 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
     returns the reason for skipping it.""")
     async def receive(self, request: web.Request) -> web.StreamResponse:
         try:
-            accepted, original, wait_s = await self._accept(request)
-            answer = await self._make_run(_project_in(request), accepted, original, wait_s)
+            pending = await self._accept(request)
+            answer = await self._make_run(_project_in(request), pending)
         except _SkippedError as skipped:
             return http.answer({"skipped": str(skipped)}, status=202)
         except PistageError as error:
@@ -105,12 +121,8 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
             answer = DeliveryResponse(refusal.http_status, refusal.to_problem())
         return http.answer(asdict(answer))
 
-    async def _accept(self, request: web.Request) -> tuple[AcceptedDelivery, OriginalDelivery | None, float]:
-        """Read a webhook request and verify its signature.
-
-        Return (verified request, raw HTTP request, seconds to wait for the leader to create the run). Only a leader
-        that runs an older version needs the raw request, so that item is None unless the leader may be older.
-        """
+    async def _accept(self, request: web.Request) -> _PendingRun:
+        """Read a webhook request, verify it, and reduce it to what the leader needs."""
         proof = proof_in(request.headers)
         async with self._slots.of(request):
             # Percent-encoding makes a form larger than the JSON that it carries.
@@ -118,12 +130,14 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
             body = await http.read_body(request, bytes_max=bytes_max, rate=limits.WEBHOOK_BODY_RATE_MIN_BYTES_S)
             delivery = delivery_of(request, proof, body)
             is_fresh = await self._is_fresh()
-            accepted = await self._check_signature(request, delivery, is_fresh=is_fresh)
+            webhook = await self._check_signature(request, delivery, is_fresh=is_fresh)
+            delivery.refuse_unless_recent(self.replica.now_ms(), webhook.settings.window_ms)
+            accepted = await _reduce_delivery(request, delivery, webhook)
             original = None
             may_leader_be_older = self.replica.command_version == versions.FIRST
             if may_leader_be_older and len(body) <= limits.WEBHOOK_SMALL_BYTES_MAX:
                 original = OriginalDelivery(request.path_qs, dict(request.headers), body)
-            return accepted, original, self._wait_for_leader_s(is_fresh=is_fresh)
+            return _PendingRun(delivery=accepted, original=original, wait_s=self._wait_for_leader_s(is_fresh=is_fresh))
 
     def _wait_for_leader_s(self, *, is_fresh: bool) -> float:
         """Return how long to wait for the leader to create the run, before the delivery goes into the inbox."""
@@ -150,9 +164,8 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
         contact_s = replica.leader_contact_s
         return replica.leader is None and (contact_s is None or contact_s > _FRESH_WAIT_S + _LEADER_WAIT_S)
 
-    async def _check_signature(self, request: web.Request, delivery: Delivery, *, is_fresh: bool) -> AcceptedDelivery:
-        """Verify a webhook request's signature, and return the request as an `AcceptedDelivery` that the leader can
-        create a run for.
+    async def _check_signature(self, request: web.Request, delivery: Delivery, *, is_fresh: bool) -> _SignedWebhook:
+        """Verify a request's signature, and return the webhook that it is for.
 
         An unknown webhook gets the same error as a wrong signature, so that the response does not reveal which webhooks
         exist.
@@ -168,52 +181,31 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
                 raise wrong_signature()
             # This master's state may be outdated, so the webhook or its secret may be newer than the state.
             raise no_leader("the signature cannot be checked without a leader")
-        webhook = codec.from_json(Webhook, row["spec"])
-        delivery.refuse_unless_recent(self.replica.now_ms(), webhook.window_ms)
-        payload = await asyncio.to_thread(_used_payload, webhook, delivery)
-        accepted = AcceptedDelivery(
-            id=wire.new_id(),
-            at=wire.now_ms(),
-            webhook_id=row["id"],
-            event=delivery.event,
-            keys=delivery.keys(),
-            payload=payload,
-            address=address_of(request),
-        )
-        if len(payload) > limits.WEBHOOK_SMALL_BYTES_MAX:
-            # The delivery carries its error to the leader, which records it as a failed run.
-            accepted = replace(accepted, payload="", refusal=_too_much(payload).to_problem())
-        return accepted.proven(secret)
+        return _SignedWebhook(id=row["id"], settings=codec.from_json(Webhook, row["spec"]), secret=secret)
 
-    async def _make_run(
-        self, project: str, accepted: AcceptedDelivery, original: OriginalDelivery | None, wait_s: float
-    ) -> DeliveryResponse:
+    async def _make_run(self, project: str, pending: _PendingRun) -> DeliveryResponse:
         """Ask the leader to create the run for a webhook delivery, and return the response for the sender.
 
-        If that does not succeed within `wait_s` seconds, store the delivery in this master's inbox for later, and
-        return status 202.
+        If that does not succeed in time, store the delivery in this master's inbox for later, and return status 202.
         """
-        inbox = self.inbox
         try:
-            async with asyncio.timeout(wait_s):
-                answer = await self._ask_leader(accepted, original)
+            async with asyncio.timeout(pending.wait_s):
+                answer = await self._ask_leader(pending)
                 if answer is not None:
                     return answer
         except TimeoutError:
             pass
         except asyncio.CancelledError:  # the sender disconnected, and may not retry
-            await inbox.keep(accepted, project)
+            await self.inbox.keep(pending.delivery, project)
             raise
-        await inbox.keep(accepted, project)
-        return DeliveryResponse(202, {"kept": accepted.id})
+        await self.inbox.keep(pending.delivery, project)
+        return DeliveryResponse(202, {"kept": pending.delivery.id})
 
-    async def _ask_leader(
-        self, accepted: AcceptedDelivery, original: OriginalDelivery | None
-    ) -> DeliveryResponse | None:
+    async def _ask_leader(self, pending: _PendingRun) -> DeliveryResponse | None:
         """Ask the leader to create the run, and retry after transient errors. Give up with None on a storage error."""
         while True:
             try:
-                return await self.delivery_runs.make_run_on_leader(accepted, original)
+                return await self.delivery_runs.make_run_on_leader(pending.delivery, pending.original)
             except PistageError as refusal:
                 if refusal.code not in TRANSIENT_CODES:
                     raise
@@ -224,6 +216,24 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
 
 def _project_in(request: web.Request) -> str:
     return request.query.get("project", DEFAULT_PROJECT)
+
+
+async def _reduce_delivery(request: web.Request, delivery: Delivery, webhook: _SignedWebhook) -> AcceptedDelivery:
+    """Convert a verified delivery to the form that goes to the leader, with only the values that the webhook uses."""
+    payload = await asyncio.to_thread(_used_payload, webhook.settings, delivery)
+    accepted = AcceptedDelivery(
+        id=wire.new_id(),
+        at=wire.now_ms(),
+        webhook_id=webhook.id,
+        event=delivery.event,
+        keys=delivery.keys(),
+        payload=payload,
+        address=address_of(request),
+    )
+    if len(payload) > limits.WEBHOOK_SMALL_BYTES_MAX:
+        # The delivery carries its error to the leader, which records it as a failed run.
+        accepted = replace(accepted, payload="", refusal=_too_much(payload).to_problem())
+    return accepted.proven(webhook.secret)
 
 
 def _used_payload(webhook: Webhook, delivery: Delivery) -> str:

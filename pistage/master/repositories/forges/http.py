@@ -18,7 +18,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from email.utils import mktime_tz, parsedate_tz
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
@@ -33,6 +32,11 @@ from pistage.errors import Code, PistageError
 from pistage.git.connections import pooled_session
 from pistage.git.smart_http import ssl_context_of
 from pistage.master.repositories.forges.interface import RateLimitedError
+from pistage.master.repositories.forges.rate_limit_headers import (
+    number_in_headers,
+    pause_after_response,
+    read_rate_limit,
+)
 from pistage.master.repositories.forges.request_queue import Requester, RequestPriority, RequestQueue
 from pistage.master.web.outbound import reason_of_fault
 from pistage.remedies import RemedyCode
@@ -41,8 +45,6 @@ from pistage.value import Frozen
 
 _ANSWER_S = 20.0  # request timeout, including the wait for a free slot
 _ANSWER_BYTES_MAX = 32 * limits.MIB  # enough for a hundred pull requests with maximum-length descriptions
-_PAUSE_S: Final = 60.0  # pause after a rate limit response without a reset time
-_PAUSE_MAX_S: Final = 3600.0
 _PAGES_BYTES_MAX: Final = 32 * limits.MIB  # size of the cache of pages for conditional requests
 _MESSAGE_CHARS_MAX: Final = 200
 _WRITES_KEPT: Final = 1_000
@@ -76,7 +78,7 @@ class ForgeRefusalError(PistageError):
         self.challenge = challenge
 
 
-class _Answer(Frozen, kw_only=False):
+class _Response(Frozen, kw_only=False):
     status: int
     headers: Mapping[str, str]
     body: bytes
@@ -166,12 +168,12 @@ class ForgeHttp:
         An empty `body`, such as `{}`, makes a POST request without content.
         """
         method = "GET" if body is None else "POST"
-        answer = await self._ask(method, path, token, body or None)
-        return self._parsed(kind, path, answer)
+        answer = await self._request(method, path, token, body or None)
+        return self._parse(kind, path, answer)
 
     async def fetch_header(self, name: str, path: str, token: str) -> str:
         """Send a GET request, and return a header of the response, or "" if it is missing."""
-        return (await self._ask("GET", path, token, None)).headers.get(name, "")
+        return (await self._request("GET", path, token, None)).headers.get(name, "")
 
     async def send(self, method: str, path: str, token: str, body: object = None, *, pauses: bool = True) -> None:
         """Send a request to the Git provider's API, and ignore the response body.
@@ -179,7 +181,7 @@ class ForgeHttp:
         Normally, a rate limit response pauses all requests of this client. Pass `pauses=False` to prevent that for an
         API path that has a separate rate limit.
         """
-        await self._ask(method, path, token, body, pauses=pauses)
+        await self._request(method, path, token, body, pauses=pauses)
 
     async def fetch_all(self, kind: type[Item], path: str, token: str, *, per_page: int, most: int) -> list[Item]:
         """Return the items of all pages. `path` must include a query that requests `per_page` items.
@@ -210,23 +212,23 @@ class ForgeHttp:
     async def _fetch_page(self, kind: type[Item], path: str, token: str) -> _Page:
         """Fetch one page with a conditional request. GitHub does not count 304 responses against its rate limit."""
         page = self._pages.get(path)
-        answer = await self._ask("GET", path, token, None, etag=page.etag if page else "")
+        answer = await self._request("GET", path, token, None, etag=page.etag if page else "")
         if page is None or answer.status != 304:
             # The type is built at run time, so the type checker cannot verify it.
-            listed: list[Item | None] = self._parsed(list[kind | None], path, answer)  # type: ignore[valid-type]
+            listed: list[Item | None] = self._parse(list[kind | None], path, answer)  # type: ignore[valid-type]
             page = _Page(
                 items=[item for item in listed if item is not None],
                 etag=answer.headers.get("ETag", ""),
                 has_next='rel="next"' in answer.headers.get("Link", ""),
-                total=_number_in(answer.headers, "X-Total-Count") or 0,
+                total=number_in_headers(answer.headers, "X-Total-Count") or 0,
             )
             if page.etag:
                 self._pages.keep(path, page, len(path) + len(repr(page)))
         return page
 
-    async def _ask(
+    async def _request(
         self, method: str, path: str, token: str, body: object, *, etag: str = "", pauses: bool = True
-    ) -> _Answer:
+    ) -> _Response:
         """Send a request, and repeat it once at the new path if its repository has moved.
 
         Raises `RateLimitedError` or `ForgeRefusalError` unless it succeeds. With an `etag`, 304 counts as success.
@@ -236,15 +238,15 @@ class ForgeHttp:
             headers["Authorization"] = f"Bearer {token}"
         if etag:
             headers["If-None-Match"] = etag
-        answer = await self._exchange_following_move(method, path, headers, body)
+        answer = await self._send_following_move(method, path, headers, body)
         is_unchanged = bool(etag) and answer.status == 304
         is_refused = answer.status >= 300 and not is_unchanged
         provider_error = _error_message_in(answer.body, token) if is_refused else ""
-        pause_s = _pause_after(answer, provider_error)
+        pause_s = pause_after_response(answer.status, answer.headers, provider_error)
         if pauses:
             self._note_limit(answer, pause_s)
         if pause_s and answer.status in {403, 429}:
-            raise self._limited(pause_s)
+            raise self._rate_limit_error(pause_s)
         if is_refused:
             challenge = answer.headers.get("WWW-Authenticate", "")
             raise ForgeRefusalError(
@@ -252,38 +254,36 @@ class ForgeHttp:
             )
         return answer
 
-    async def _exchange_following_move(
-        self, method: str, path: str, headers: Mapping[str, str], body: object
-    ) -> _Answer:
+    async def _send_following_move(self, method: str, path: str, headers: Mapping[str, str], body: object) -> _Response:
         """Send a request. If the response says that the repository has moved, send it again to the new path."""
-        answer = await self._exchange(method, path, headers, body)
+        answer = await self._send_once(method, path, headers, body)
         repository = _REPOSITORY.match(path)
         if repository is None:
             return answer
         old_prefix = repository[0]  # such as `/repos/a/old`
         rest = path[repository.end() :]  # such as `/pulls?page=1`
         if answer.status == 405:  # GitLab redirects only GET requests, so ask for the repository itself with a GET
-            answer_to_get = await self._exchange("GET", old_prefix, headers, None)
+            answer_to_get = await self._send_once("GET", old_prefix, headers, None)
             new_prefix = self._moved_prefix_in(answer_to_get, below="")
         else:
             new_prefix = self._moved_prefix_in(answer, below=_without_query(rest))
         if new_prefix is None:
             return answer
         Requester.current().is_redirected = True
-        return await self._exchange(method, new_prefix + rest, headers, body)
+        return await self._send_once(method, new_prefix + rest, headers, body)
 
-    async def _exchange(self, method: str, path: str, headers: Mapping[str, str], body: object) -> _Answer:
+    async def _send_once(self, method: str, path: str, headers: Mapping[str, str], body: object) -> _Response:
         """Send one request when the queue admits it, and return the response, whatever its status."""
         url = URL(self._url + path, encoded=True)
         requester = Requester.current()
         try:
             async with requester.waiting(), asyncio.timeout(_ANSWER_S), self.queue.slots[requester.priority]:
                 if left_s := self.queue.wait_s(requester.priority):
-                    raise self._limited(left_s)
+                    raise self._rate_limit_error(left_s)
                 async with self._session.request(
                     method, url, headers=headers, json=body, ssl=self._tls, allow_redirects=False
                 ) as response:
-                    answer = _Answer(response.status, response.headers, await self._body_of(response))
+                    answer = _Response(response.status, response.headers, await self._read_body(response))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             raise self._connection_error(error) from None
         is_free = answer.status == 304 and self.queue.is_unchanged_free  # it does not count against the rate limit
@@ -293,7 +293,7 @@ class ForgeHttp:
                 self.queue.poll_writes_s.append(self._monotonic_s())
         return answer
 
-    def _moved_prefix_in(self, answer: _Answer, *, below: str) -> str | None:
+    def _moved_prefix_in(self, answer: _Response, *, below: str) -> str | None:
         """Return the new path prefix of a repository, if `answer` says that it has moved on this server.
 
         `below` is what followed the prefix in the request. A redirect from `/repos/a/old/pulls` to `/repos/a/new/pulls`
@@ -315,18 +315,14 @@ class ForgeHttp:
         target_below = target_path[new.end() :]
         return new[0] if unquote(target_below) == unquote(below) else None
 
-    def _note_limit(self, answer: _Answer, pause_s: float) -> None:
+    def _note_limit(self, answer: _Response, pause_s: float) -> None:
         """Pass a response's rate limit headers to the queue, and pause the queue if `pause_s` is not 0."""
-        limit = _limit_in(answer.headers, "Limit")
-        remaining = _limit_in(answer.headers, "Remaining")
-        if limit and remaining is not None:
-            reset_in_s = _reset_in(answer.headers)
-            if reset_in_s is not None:
-                self.queue.note_limit(limit, remaining, _bounded_wait_s(reset_in_s))
+        if (reported := read_rate_limit(answer.headers)) is not None:
+            self.queue.note_limit(reported.limit, reported.remaining, reported.reset_in_s)
         if pause_s:
             self.queue.pause(Requester.current().priority, pause_s)
 
-    async def _body_of(self, response: aiohttp.ClientResponse) -> bytes:
+    async def _read_body(self, response: aiohttp.ClientResponse) -> bytes:
         body = bytearray()
         async for piece in response.content.iter_any():
             body += piece
@@ -335,7 +331,7 @@ class ForgeHttp:
                 raise PistageError(Code.TOO_LARGE, message)
         return bytes(body)
 
-    def _parsed(self, kind: type[T], path: str, answer: _Answer) -> T:
+    def _parse(self, kind: type[T], path: str, answer: _Response) -> T:
         try:
             return validated_json(kind, answer.body)
         except InvalidValueError as problem:
@@ -345,7 +341,7 @@ class ForgeHttp:
                 hint="check that the address is the Git provider's home page, and that no login page is in front of it",
             ) from None
 
-    def _limited(self, wait_s: float) -> RateLimitedError:
+    def _rate_limit_error(self, wait_s: float) -> RateLimitedError:
         return RateLimitedError(f"the rate limit of {self._origin} is used up", wait_s)
 
     def _connection_error(self, error: Exception) -> PistageError:
@@ -408,52 +404,3 @@ def _error_message_in(body: bytes, token: str) -> str:
     text = " ".join(part if isinstance(part, str) else json.dumps(part) for part in parts)
     text = text.replace(token, "***") if token else text
     return "".join(char if char.isprintable() else " " for char in truncate_end(text, _MESSAGE_CHARS_MAX))
-
-
-def _pause_after(answer: _Answer, provider_error: str) -> float:
-    """Return how many seconds to pause requests after this response, or 0 for no pause."""
-    headers = answer.headers
-    is_refused = answer.status in {403, 429}
-    if is_refused and (retry_after_s := _number_in(headers, "Retry-After")) is not None:
-        return _bounded_wait_s(retry_after_s)
-    if _limit_in(headers, "Remaining") == 0:  # the limit is used up, even if this request succeeded
-        reset_in_s = _reset_in(headers)
-        return _bounded_wait_s(_PAUSE_S if reset_in_s is None else reset_in_s)
-    is_rate_limited = answer.status == 429 or (is_refused and "rate limit" in provider_error.lower())
-    return _bounded_wait_s(_PAUSE_S) if is_rate_limited else 0.0
-
-
-def _bounded_wait_s(wait_s: float) -> float:
-    """Limit a waiting time to between one second and `_PAUSE_MAX_S`."""
-    return min(max(wait_s, 1.0), _PAUSE_MAX_S)
-
-
-def _limit_in(headers: Mapping[str, str], name: str) -> float | None:
-    """Read a rate limit header. GitHub prefixes them with `X-`; GitLab does not."""
-    return _number_in(headers, f"X-RateLimit-{name}", f"RateLimit-{name}")
-
-
-def _reset_in(headers: Mapping[str, str]) -> float | None:
-    """Return the seconds until the rate limit resets, by the provider's clock, which may differ from ours."""
-    reset = _limit_in(headers, "Reset")
-    if reset is None:
-        return None
-    providers_now = _seconds_of(parsedate_tz(headers.get("Date", "")))
-    return reset - providers_now
-
-
-def _seconds_of(date: tuple[Any, ...] | None) -> float:
-    """Convert a parsed `Date` header to Unix time. Use our own clock if it is missing or invalid."""
-    try:
-        return time.time() if date is None else mktime_tz(date)
-    except (ValueError, OverflowError):
-        return time.time()
-
-
-def _number_in(headers: Mapping[str, str], *names: str) -> float | None:
-    """Return the value of the first of these headers that holds a whole number, or None."""
-    for name in names:
-        text = headers.get(name, "").strip()
-        if text.isascii() and text.isdigit() and len(text) < 16:
-            return float(text)
-    return None

@@ -265,9 +265,8 @@ class Snapshots:
             copy.manifest = manifest
         except (PistageError, OSError, sqlite3.DatabaseError) as error:
             copy.error = _copy_error(copy.source, error)
-            await run_in_thread(
-                partial(unfinished_path.unlink, missing_ok=True)
-            )  # an incomplete copy may have filled the disk
+            # An incomplete copy may have filled the disk.
+            await run_in_thread(partial(unfinished_path.unlink, missing_ok=True))
         copy.ended.set()
         self._changed.set()
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from itertools import count
 from posixpath import splitext
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -47,28 +47,27 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
     Scheduled times before `command.since` get no run. The command has no result, so this returns `{}`.
     """
     repository = repository_with_id(tx, command.repository_id)
-    wanted = {_definition_of(repository, one): one for one in command.schedules}
+    wanted = {_definition_of(repository, declared): declared for declared in command.schedules}
     if command_version(tx.db) >= versions.RESULTS_SINCE:  # before that version, a rename replaces the schedule
         _follow_renamed_files(tx, repository, wanted)
-    known: dict[str, tuple[str, str]] = {}  # the (name, spec) of each stored schedule that stays, by its definition
-    for definition, schedule_id, name, file, spec in tx.db.execute(_OF_REPOSITORY, (repository.id,)).fetchall():
-        if definition in wanted or file in command.broken:  # a file that has errors keeps its schedules
-            known[definition] = (name, spec)
-        else:
-            schedules.drop(tx, schedule_id)
+    stored = _drop_undeclared(tx, repository, wanted, command)
+    changed_names = set()
     problems = []
-    known_before = set(known.values())  # `_put` updates `known`, so the difference shows what was added or changed
-    for one in wanted.values():
+    for definition, declared in wanted.items():
+        before = stored.get(definition)
         try:
-            _put(tx, repository, one, known, command)
+            after = _put(tx, repository, declared, command, before=before, stored_count=len(stored))
         except PistageError as refusal:
-            problems.append(f"{one.file}: a schedule is not set: {refusal.message}")
+            problems.append(f"{declared.file}: a schedule is not set: {refusal.message}")
+            continue
+        stored[definition] = after
+        if after != before:
+            changed_names.add(after.name)
     if problems:
         # Add the first problem to the repository's history.
         heads.carry_out(tx, c.NoteRepository(repository_id=repository.id, cause="its schedules", reason=problems[0]))
     _store_commit(tx, repository, command.commit)
     if command.commit is not None and command_version(tx.db) >= versions.PUSHES_SINCE:
-        changed_names = {name for name, _ in set(known.values()) - known_before}
         _note_causes(tx, repository, command.commit, changed_names)
     return {}
 
@@ -80,13 +79,13 @@ def delete_all(tx: Transaction, repository_id: str) -> None:
     tx.db.execute(_DELETE_COMMIT, (repository_id,))
 
 
-def _definition_of(repository: StoredRepository, one: c.FileSchedule) -> str:
+def _definition_of(repository: StoredRepository, declared: c.FileSchedule) -> str:
     """Return the key that identifies a schedule declared in a repository's pipeline file.
 
     The key is stored in the schedule's `definition` column. Other schedules store the name of their submitted pipeline
     there. The key starts with a space, so that it cannot collide with a pipeline name.
     """
-    return f" {codec.canonical_json([repository.id, one.file, one.key])}"
+    return f" {codec.canonical_json([repository.id, declared.file, declared.key])}"
 
 
 def _follow_renamed_files(tx: Transaction, repository: StoredRepository, wanted: dict[str, c.FileSchedule]) -> None:
@@ -95,44 +94,64 @@ def _follow_renamed_files(tx: Transaction, repository: StoredRepository, wanted:
     Each schedule retains its history, and stays paused if it was paused.
     """
     ids = {definition: schedule_id for definition, schedule_id, *_ in tx.db.execute(_OF_REPOSITORY, (repository.id,))}
-    for definition, one in wanted.items():
+    for definition, declared in wanted.items():
         for ending in ENDINGS:
-            former = _definition_of(repository, replace(one, file=splitext(one.file)[0] + ending))
+            former = _definition_of(repository, replace(declared, file=splitext(declared.file)[0] + ending))
             is_new = definition not in ids
             has_former_vanished = former in ids and former not in wanted
             if is_new and has_former_vanished:
-                tx.db.execute(_RENAME, (definition, one.file, ids[former]))
+                tx.db.execute(_RENAME, (definition, declared.file, ids[former]))
+
+
+class _StoredSchedule(NamedTuple):
+    name: str
+    spec: str
+
+
+def _drop_undeclared(
+    tx: Transaction, repository: StoredRepository, wanted: dict[str, c.FileSchedule], command: c.FollowSchedules
+) -> dict[str, _StoredSchedule]:
+    """Delete the schedules that the files no longer declare, and return the others by their definition."""
+    remaining = {}
+    for definition, schedule_id, name, file, spec in tx.db.execute(_OF_REPOSITORY, (repository.id,)).fetchall():
+        if definition in wanted or file in command.broken:  # a file that has errors keeps its schedules
+            remaining[definition] = _StoredSchedule(name, spec)
+        else:
+            schedules.drop(tx, schedule_id)
+    return remaining
 
 
 def _put(
     tx: Transaction,
     repository: StoredRepository,
-    one: c.FileSchedule,
-    known: dict[str, tuple[str, str]],
+    declared: c.FileSchedule,
     command: c.FollowSchedules,
-) -> None:
-    """Create or update one schedule, and record its new name and spec in `known`."""
-    definition = _definition_of(repository, one)
-    if definition in known:
-        name, spec = known[definition]
+    *,
+    before: _StoredSchedule | None,
+    stored_count: int,
+) -> _StoredSchedule:
+    """Create a schedule, or update it if it was stored `before`. Return it as it is stored now."""
+    definition = _definition_of(repository, declared)
+    if before is None:
+        if stored_count >= limits.REPOSITORY_SCHEDULES_MAX:
+            raise PistageError(Code.CONFLICT, f"a repository has at most {limits.REPOSITORY_SCHEDULES_MAX}")
+        name = _free_name(tx, repository, declared.name)
+    elif codec.from_json_or_none(Schedule, before.spec) == declared.schedule:
         # A one-time schedule is paused once it has run. Storing it again would resume it, so skip an unchanged one.
-        if codec.from_json_or_none(Schedule, spec) == one.schedule:
-            return
-    elif len(known) >= limits.REPOSITORY_SCHEDULES_MAX:
-        raise PistageError(Code.CONFLICT, f"a repository has at most {limits.REPOSITORY_SCHEDULES_MAX}")
+        return before
     else:
-        name = _free_name(tx, repository, one.name)
-    new = c.NewSchedule(id=one.id, name=name, schedule=one.schedule)
+        name = before.name
+    new = c.NewSchedule(id=declared.id, name=name, schedule=declared.schedule)
     project = repository.project
     owner = repository.owner
-    spec = codec.to_json(Schedule, one.schedule)
-    source = "" if command.commit is None else command.commit.content_of(one.file).decode(errors="replace")
+    spec = codec.to_json(Schedule, declared.schedule)
+    source = "" if command.commit is None else command.commit.content_of(declared.file).decode(errors="replace")
     put = c.PutSchedules(since=command.since, project=project, owner=owner, definition=definition, schedules=(new,))
     # The identity lets a schedule be recognized if it was removed and is added again, possibly under another name.
     identity = removed_schedules.identity_of(name, definition, spec, repository.id, source)
     schedules.put(tx, put, identity)
-    tx.db.execute(_LINK_TO_FILE, (repository.id, one.file, repository.project, name))
-    known[definition] = (name, spec)
+    tx.db.execute(_LINK_TO_FILE, (repository.id, declared.file, repository.project, name))
+    return _StoredSchedule(name, spec)
 
 
 def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCommit, changed: set[str]) -> None:
@@ -159,7 +178,7 @@ def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCo
 def _free_name(tx: Transaction, repository: StoredRepository, name: str) -> str:
     """Return the name, with a numeric suffix if another schedule already uses it."""
     names = (name if number == 1 else f"{name} ({number})" for number in count(1))
-    return next(one for one in names if tx.db.execute(_IS_TAKEN, (repository.project, one)).fetchone() is None)
+    return next(option for option in names if tx.db.execute(_IS_TAKEN, (repository.project, option)).fetchone() is None)
 
 
 def _store_commit(tx: Transaction, repository: StoredRepository, commit: StoredCommit | None) -> None:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import posixpath
-import tarfile
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.registry.archive_members import ArchiveMembers
 from pistage.agent.runtimes.common.registry.documents import (
     BlobDescriptor,
     ImageContents,
@@ -29,15 +26,11 @@ from pistage.agent.runtimes.common.registry.documents import (
 from pistage.agent.runtimes.common.registry.image_files import WriteChunk
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
 from pistage.background import run_in_thread
-from pistage.core import limits
 from pistage.validation import Model
 from pistage.value import field
 
-_SAVED = "manifest.json"  # lists the images of a `docker save` archive
+_SAVE_MANIFEST = "manifest.json"  # lists the images of a `docker save` archive
 _INDEX = "index.json"  # lists the images of an OCI layout
-_DOCUMENT_BYTES_MAX: Final = 4 * limits.MIB
-_MEMBERS_MAX: Final = 200_000  # further files of a tar archive are ignored
-_PIECE_BYTES: Final = limits.MIB
 _FIRST_IMAGE: Final = None  # used in place of a reference, to select the first image of an archive
 
 
@@ -47,7 +40,7 @@ class ImageArchives:
     def __init__(self, paths: Sequence[Path], platform: ImagePlatform) -> None:
         self._paths = paths
         self._platform = platform
-        self._read: dict[Path, tuple[tuple[int, ...], ImageArchive]] = {}  # each archive with its `_stamp_of`
+        self._archives: dict[Path, tuple[tuple[int, ...], ImageArchive]] = {}  # each archive with its `_stamp_of`
         self._lock = asyncio.Lock()
 
     async def find(self, reference: ImageReference) -> tuple[ImageContents, ImageArchive] | None:
@@ -68,12 +61,12 @@ class ImageArchives:
     async def _archive(self, path: Path) -> ImageArchive:
         async with self._lock:
             stamp = _stamp_of(path)
-            if path in self._read:
-                cached_stamp, cached_archive = self._read[path]
+            if path in self._archives:
+                cached_stamp, cached_archive = self._archives[path]
                 if cached_stamp == stamp:
                     return cached_archive
             archive = await run_in_thread(ImageArchive, path)
-            self._read[path] = (stamp, archive)
+            self._archives[path] = (stamp, archive)
             return archive
 
 
@@ -87,20 +80,18 @@ class ImageArchive:
     origin = ""  # a `LayerSource` with an empty origin is trusted, unlike a registry
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        # The offset and size of each member of a tar file. None if the archive is a directory.
-        self._members = None if path.is_dir() else _members_of(path)
+        self._members = ArchiveMembers(path)
         # The configuration of each image that `contents` has returned, by image id.
         self.configurations: dict[str, bytes] = {}
         self._contents: dict[ImageReference | None, ImageContents] = {}
         self._members_of_layers: dict[ImageLayer, str] = {}
         # The entries of each image name. The archive's first entry is also listed under `_FIRST_IMAGE`.
         self._entries: dict[ImageReference | None, list[_Saved | BlobDescriptor]] = {}
-        if self._members is not None and _SAVED in self._members:
-            for saved in read_document(list[_Saved], _SAVED, self._read(_SAVED)):
+        if self._members.is_tar_with(_SAVE_MANIFEST):
+            for saved in read_document(list[_Saved], _SAVE_MANIFEST, self._members.read_document(_SAVE_MANIFEST)):
                 self._add_entry(saved, saved.RepoTags or ())
         else:
-            for listed in read_document(ImageManifest, _INDEX, self._read(_INDEX)).manifests or ():
+            for listed in read_document(ImageManifest, _INDEX, self._members.read_document(_INDEX)).manifests or ():
                 self._add_entry(listed, _names_of(listed, path))
 
     async def contents(self, reference: ImageReference | None, platform: ImagePlatform) -> ImageContents | None:
@@ -108,28 +99,48 @@ class ImageArchive:
 
         Without a `reference`, return the first image.
         """
-        if reference not in self._contents and reference in self._entries:
-            entry = self._entries[reference][0]
-            if isinstance(entry, _Saved):
-                contents, configuration, members = await self._read_saved_image(entry)
-            else:
-                contents, configuration, members = await self._read_oci_image(self._entries[reference], platform)
-            self.configurations[contents.id] = configuration
-            self._members_of_layers.update(zip(contents.layers, members, strict=True))
-            self._contents[reference] = contents
-        return self._contents.get(reference)
+        if reference in self._contents or reference not in self._entries:
+            return self._contents.get(reference)
+        entries = self._entries[reference]
+        first_entry = entries[0]
+        if isinstance(first_entry, _Saved):
+            image = await self._read_saved_image(first_entry)
+        else:
+            image = await self._read_oci_image(entries, platform)
+        self.configurations[image.contents.id] = image.configuration
+        self._members_of_layers.update(zip(image.contents.layers, image.layer_members, strict=True))
+        self._contents[reference] = image.contents
+        return image.contents
 
-    async def _read_saved_image(self, entry: _Saved) -> tuple[ImageContents, bytes, list[str]]:
-        """Read an image of `docker save`. Return its contents, its configuration, and the member of each layer."""
+    async def offers(self, layer: ImageLayer) -> bool:
+        return True
+
+    async def send(self, layer: ImageLayer, write: WriteChunk) -> None:
+        await self._members.send(self._members_of_layers[layer], write)
+
+    async def send_blob(self, digest: str, write: WriteChunk) -> None:
+        """Pass a blob of an OCI layout to `write`, without verifying it."""
+        await self._members.send(_member_of(digest), write)
+
+    async def read_blob(self, digest: str) -> bytes:
+        """Return a verified manifest or configuration of an OCI layout."""
+        return verified(await run_in_thread(self._members.read_document, _member_of(digest)), digest)
+
+    def _add_entry(self, entry: _Saved | BlobDescriptor, names: Sequence[str]) -> None:
+        self._entries.setdefault(_FIRST_IMAGE, [entry])
+        for name in names:
+            with suppress(ExecutionError):  # skip invalid names, which can never be requested
+                self._entries.setdefault(parse_reference(name), []).append(entry)
+
+    async def _read_saved_image(self, entry: _Saved) -> _Image:
+        """Read an image of `docker save`."""
         members = entry.Layers or []
-        configuration = await run_in_thread(self._read, entry.configuration)
-        blobs = [("", self._size_of(member)) for member in members]  # this format lists no layer digests
-        return read_contents(configuration, digest_of(configuration), blobs), configuration, members
+        configuration = await run_in_thread(self._members.read_document, entry.configuration)
+        blobs = [("", self._members.size_of(member)) for member in members]  # this format lists no layer digests
+        return _Image(read_contents(configuration, digest_of(configuration), blobs), configuration, members)
 
-    async def _read_oci_image(
-        self, entries: Sequence[_Saved | BlobDescriptor], platform: ImagePlatform
-    ) -> tuple[ImageContents, bytes, list[str]]:
-        """Read an image of an OCI layout. Return its contents, its configuration, and the member of each layer."""
+    async def _read_oci_image(self, entries: Sequence[_Saved | BlobDescriptor], platform: ImagePlatform) -> _Image:
+        """Read an image of an OCI layout."""
         listed = {one.digest: one for one in entries if isinstance(one, BlobDescriptor)}
         if len(listed) == 1:
             [top_digest] = listed
@@ -142,93 +153,22 @@ class ImageArchive:
         members = []
         for layer in manifest.layers or ():
             member = _member_of(layer.digest)
-            blobs.append((layer.digest, layer.size or self._size_of(member)))
+            blobs.append((layer.digest, layer.size or self._members.size_of(member)))
             members.append(member)
         configuration = await self.read_blob(manifest.configuration().digest)
-        return read_contents(configuration, top_digest, blobs), configuration, members
+        return _Image(read_contents(configuration, top_digest, blobs), configuration, members)
 
-    async def offers(self, layer: ImageLayer) -> bool:
-        return True
 
-    async def send(self, layer: ImageLayer, write: WriteChunk) -> None:
-        await self._send(self._members_of_layers[layer], write)
-
-    async def send_blob(self, digest: str, write: WriteChunk) -> None:
-        """Pass a blob of an OCI layout to `write`, without verifying it."""
-        await self._send(_member_of(digest), write)
-
-    async def _send(self, member: str, write: WriteChunk) -> None:
-        try:
-            file, start, size = self._locate(member)
-            for done in range(0, size, _PIECE_BYTES):
-                piece_size = min(_PIECE_BYTES, size - done)
-                await write(await run_in_thread(_piece_of, file, start + done, piece_size))
-        except OSError as error:
-            raise RegistryError(f"{self._path} cannot be read: {error.strerror}") from None
-
-    def _add_entry(self, entry: _Saved | BlobDescriptor, names: Sequence[str]) -> None:
-        self._entries.setdefault(_FIRST_IMAGE, [entry])
-        for name in names:
-            with suppress(ExecutionError):  # skip invalid names, which can never be requested
-                self._entries.setdefault(parse_reference(name), []).append(entry)
-
-    async def read_blob(self, digest: str) -> bytes:
-        """Return a verified manifest or configuration of an OCI layout."""
-        return verified(await run_in_thread(self._read, _member_of(digest)), digest)
-
-    def _read(self, member: str) -> bytes:
-        file, start, size = self._locate(member)
-        if size > _DOCUMENT_BYTES_MAX:
-            raise RegistryError(f"its {member[:100]!r} is larger than {_DOCUMENT_BYTES_MAX // limits.MIB} MiB")
-        return _piece_of(file, start, size)
-
-    def _size_of(self, member: str) -> int:
-        _file, _start, size = self._locate(member)
-        return size
-
-    def _locate(self, member: str) -> tuple[Path, int, int]:
-        """Locate the data of a member of an image archive, and return the file path, offset and size.
-
-        The archive is a tar file or a directory. For a directory, `member` is used directly as a path. That is safe,
-        because this module builds the member names.
-        """
-        with suppress(KeyError, FileNotFoundError):
-            if self._members is None:
-                return self._path / member, 0, (self._path / member).stat().st_size
-            offset, size = self._members[posixpath.normpath(member)]
-            return self._path, offset, size
-        raise RegistryError(f"it has no {member[:100]!r}")
+class _Image(NamedTuple):
+    contents: ImageContents
+    configuration: bytes
+    layer_members: list[str]  # the member that holds each of `contents.layers`
 
 
 def _stamp_of(path: Path) -> tuple[int, ...]:
     """Return a value that changes when the archive is modified or replaced."""
     found = (path / _INDEX if path.is_dir() else path).stat()
     return found.st_ino, found.st_size, found.st_ctime_ns
-
-
-def _members_of(path: Path) -> dict[str, tuple[int, int]]:
-    """Return the offset and size of each file in a tar archive.
-
-    Links are resolved, because `docker save` stores a repeated layer as a link.
-    """
-    try:
-        with tarfile.open(path, "r:") as archive:
-            members = {posixpath.normpath(member.name): member for member in islice(archive, _MEMBERS_MAX)}
-    except (tarfile.TarError, ValueError):
-        raise RegistryError("it is not a complete tar archive; if it is compressed, decompress it") from None
-    places = {name: (member.offset_data, member.size) for name, member in members.items() if member.isreg()}
-    for name, member in members.items():
-        # A symbolic link is relative to its directory, and a hard link to the root of the archive.
-        base = posixpath.dirname(name) if member.issym() else ""
-        target = posixpath.normpath(posixpath.join(base, member.linkname))
-        if member.linkname and target in places:
-            places[name] = places[target]
-    return places
-
-
-def _piece_of(file: Path, start: int, size: int) -> bytes:
-    with file.open("rb", buffering=0) as opened:
-        return os.pread(opened.fileno(), size, start)
 
 
 def _member_of(digest: str) -> str:

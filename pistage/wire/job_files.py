@@ -10,7 +10,7 @@ import hashlib
 import posixpath
 from collections.abc import Awaitable, Callable, Container, Sequence
 
-from pistage.wire.bundles import BundleEntry, BundleRoot
+from pistage.wire.bundles import BundleEntry, BundleRoot, FileBlock
 from pistage.wire.session import StoredFiles
 
 #: Both take a digest in hex, of a bundle or of a block.
@@ -32,35 +32,35 @@ async def _compare(jobs: Sequence[StoredFiles], read_index: ReadIndex, read_bloc
 
     The file lists are compared first. Contents are downloaded only for files whose kind, size and target match.
     """
-    first: dict[str, tuple[StoredFiles, BundleEntry]] = {}  # by path: the first job that has it, and its entry
-    undecided: dict[StoredFiles, set[str]] = {}  # the paths at which only the contents can differ
-    for job in sorted(jobs, key=lambda one: not one.is_counterpart):  # counterparts first
+    first_by_path: dict[str, tuple[StoredFiles, BundleEntry]] = {}  # the first job with the path, and its entry
+    paths_to_hash: dict[StoredFiles, set[str]] = {}  # the paths at which only the contents can differ
+    for job in sorted(jobs, key=lambda job: not job.is_counterpart):  # counterparts first
         root, entries = await read_index(job.bundle)
         for entry in entries:
             path = posixpath.join(root.top, entry.path)
-            other, known = first.setdefault(path, (job, entry))
-            is_same_bundle = other.bundle == job.bundle  # also true if this job is the first with the path
-            counterpart_wins = other.is_counterpart != job.is_counterpart
+            first_job, first_entry = first_by_path.setdefault(path, (job, entry))
+            is_same_bundle = first_job.bundle == job.bundle  # also true if this job is the first with the path
+            counterpart_wins = first_job.is_counterpart != job.is_counterpart
             if is_same_bundle or counterpart_wins:
                 continue
-            if (entry.kind, entry.size, entry.target) != (known.kind, known.size, known.target):
-                return _conflict(path, other, job)
+            if (entry.kind, entry.size, entry.target) != (first_entry.kind, first_entry.size, first_entry.target):
+                return _conflict(path, first_job, job)
             if entry.size:
-                undecided.setdefault(other, set()).add(path)
-                undecided.setdefault(job, set()).add(path)
-    return await _compare_contents(undecided, read_index, read_block)
+                paths_to_hash.setdefault(first_job, set()).add(path)
+                paths_to_hash.setdefault(job, set()).add(path)
+    return await _compare_contents(paths_to_hash, read_index, read_block)
 
 
 async def _compare_contents(
-    undecided: dict[StoredFiles, set[str]], read_index: ReadIndex, read_block: ReadBlock
+    paths_to_hash: dict[StoredFiles, set[str]], read_index: ReadIndex, read_block: ReadBlock
 ) -> str | None:
-    """Hash the files that `undecided` lists for each job, and describe the first path whose hashes differ."""
-    seen: dict[str, tuple[StoredFiles, bytes]] = {}  # by path: the first job that has it, and the file's hash
-    for job, paths in undecided.items():
+    """Hash the files that `paths_to_hash` lists for each job, and describe the first path whose hashes differ."""
+    first_by_path: dict[str, tuple[StoredFiles, bytes]] = {}  # the first job with the path, and the file's hash
+    for job, paths in paths_to_hash.items():
         for path, digest in (await _fetch_digests(job.bundle, paths, read_index, read_block)).items():
-            other, known_digest = seen.setdefault(path, (job, digest))
-            if known_digest != digest:
-                return _conflict(path, other, job)
+            first_job, first_digest = first_by_path.setdefault(path, (job, digest))
+            if first_digest != digest:
+                return _conflict(path, first_job, job)
     return None
 
 
@@ -72,30 +72,52 @@ async def _fetch_digests(
     The contents of all files are concatenated in the order of the entries, and then cut into blocks.
     """
     root, entries = await read_index(bundle)
+    contents = _ContentCursor(root, read_block)
     digests = {}
-    blocks = iter(root.contents)
-    block = next(blocks, None)  # the current block, or None after the last one
-    offset = 0  # within the current block
-    content = None  # of the current block, once it is downloaded
     for entry in entries:
         path = posixpath.join(root.top, entry.path)
-        left = entry.size
-        digest = hashlib.sha256()
-        while left and block is not None:  # a file may span several blocks
-            length = min(left, block.length - offset)
-            if path in paths:
-                if not content:
-                    content = await read_block(block.name)
-                digest.update(content[offset : offset + length])
-            left = left - length
-            offset = offset + length
-            if offset == block.length:
-                block = next(blocks, None)
-                offset = 0
-                content = None
         if path in paths:
-            digests[path] = digest.digest()
+            digests[path] = await contents.hash_next(entry.size)
+        else:
+            contents.skip(entry.size)
     return digests
+
+
+class _ContentCursor:
+    """A position in the contents of a bundle. A block is downloaded only when bytes of it are hashed."""
+
+    def __init__(self, root: BundleRoot, read_block: ReadBlock) -> None:
+        self._read_block = read_block
+        self._blocks = iter(root.contents)
+        self._block = next(self._blocks, None)  # None after the last block
+        self._offset = 0  # within `_block`
+        self._content = b""  # of `_block`, once it is downloaded
+
+    async def hash_next(self, size: int) -> bytes:
+        """Move past the next `size` bytes, which may span several blocks, and return their SHA-256."""
+        digest = hashlib.sha256()
+        while size and self._block is not None:
+            length = min(size, self._block.length - self._offset)
+            if not self._content:
+                self._content = await self._read_block(self._block.name)
+            digest.update(self._content[self._offset : self._offset + length])
+            self._advance(self._block, length)
+            size -= length
+        return digest.digest()
+
+    def skip(self, size: int) -> None:
+        while size and self._block is not None:
+            length = min(size, self._block.length - self._offset)
+            self._advance(self._block, length)
+            size -= length
+
+    def _advance(self, block: FileBlock, length: int) -> None:
+        """Move `length` bytes forward in the current `block`, and on to the next block at its end."""
+        self._offset += length
+        if self._offset == block.length:
+            self._block = next(self._blocks, None)
+            self._offset = 0
+            self._content = b""
 
 
 def _conflict(path: str, one: StoredFiles, other: StoredFiles) -> str:

@@ -1,19 +1,20 @@
-"""Restores the layers of a build from the masters, and stores them afterwards. Errors become warnings.
+"""Restores the layer cache of a build from the masters, and stores it afterwards. Errors become warnings.
 
-BuildKit imports and exports layers through the agent's `BuildRegistry`. The masters store the layers as one bundle (a
-set of files), which has three labels:
+BuildKit imports and exports layers through the agent's `BuildRegistry`. For each build step, the caller calls:
+
+1. `restore`, for the flags of the build command.
+2. `has_failed` if the command fails. If the stored layers were the cause, the caller starts again with `restore`.
+3. `settle_digest` and `store` if it succeeds.
+
+The masters store the layers as one bundle (a set of files), which has three labels:
 
 - `generation`: the id of the run that created the cache. A cache that is removed and created again gets a new one.
 - `manifest`: the digest of BuildKit's cache manifest.
 - `image`: the digest of the last image that was built from the layers.
 
-Layers also stay on the agent's own disk, where BuildKit would wrongly reuse them in two cases: after a secret has
-changed, because BuildKit leaves secrets out of its cache keys, and after `pistage cache rm`. To prevent this, each
-build gets a salt, which is a hash of the secrets and the generation. The salt is passed as a made-up host name
-(`--add-host`), because BuildKit adds host names to the cache key of every RUN instruction, but not to the image. It is
-also the namespace of the build's cache mounts (`RUN --mount=type=cache`).
-
-Each step's `_Cache` is saved in the attempt's journal (`entry`), so that it survives a restart of the agent.
+Layers also stay on the agent's own disk, where BuildKit would wrongly reuse them after `pistage cache rm`, and after a
+secret has changed. So each build gets a "salt", which is a hash of its secrets and the generation. A build reuses only
+the layers that were built with the same salt.
 """
 
 from __future__ import annotations
@@ -41,28 +42,28 @@ from pistage.wire.stored_files import FoundLayers, LayersRequest, UploadRequest
 if TYPE_CHECKING:
     from pistage.agent.runtimes.gateway.build_registry import BuildRegistry
 
-_NOTE: Final = "layers:"  # journal key prefix: the `_Cache` of a step
+_JOURNAL_KEY: Final = "layers:"  # journal key prefix: the `_Cache` of a step
 _REPOSITORY: Final = "layers"
 # Keys of `BuildRegistry.errors`: the repository, and whether the failed request was a write.
-_READS = (_REPOSITORY, False)
-_WRITES = (_REPOSITORY, True)
+_READ_ERROR = (_REPOSITORY, False)
+_WRITE_ERROR = (_REPOSITORY, True)
 
 
 class _Cache(Frozen, kw_only=False):
-    """The cache of one build. A field that does not apply is "".
+    """The cache of one build. A field that does not apply is "". If the masters keep no layers, only `salt` is set.
 
-    If the masters do not keep the layers, only `salt` is set. It then decides which layers on the agent's disk match:
-    "" matches those of all unsalted builds, and a salt that is unique to the attempt matches none.
+    The fields are saved in the attempt's journal as a list, so that they survive a restart. Their order must stay.
     """
 
     salt: str
-    # The key under which the masters store the layers; without it, they are not stored. The masters choose it. Despite
-    # the name, which comes from the caches of files, it identifies the build and its secrets.
-    files_hash: str = ""
-    generation: str = ""  # the id of the run that started the cache
+    storage_key: str = ""  # the `files_hash` under which the masters store the layers, or "" if they must not be stored
+    generation: str = ""
     bundle: str = ""  # the stored layers to restore
-    failed_try: str = ""  # the key of the build command that could not read the bundle (see `has_failed`)
-    image: str = ""  # the digest of the image that was last built with this cache
+    failed_command: str = ""  # the key of the build command that could not read the bundle
+    last_image: str = ""  # the digest of the image that was last built with this cache
+
+
+_UNSALTED: Final = _Cache(salt="")
 
 
 class StoredLayers:
@@ -86,25 +87,25 @@ class StoredLayers:
         self._registry = registry
         self._secrets = secrets
         self._warn = remark
-        self._begun: set[str] = set()  # the steps that have begun in this agent process
+        self._steps_begun_since_start: set[str] = set()
 
     async def restore(self, step: Step, options: BuildOptions) -> list[str]:
         """Offer a build its stored layers, and return its cache flags for `docker buildx build`."""
-        if self._entry.read(_NOTE + step.id) is None:
-            self._begun.add(step.id)
+        is_first_call = self._entry.read(_JOURNAL_KEY + step.id) is None
+        if is_first_call:
+            self._steps_begun_since_start.add(step.id)
             self._save(step, await self._choose_cache(step, options))
         cache = self._cache_of(step)
-        tag = short_hash(step.id)
+        tag = _export_tag(step)
         is_fresh_run = self._assign.task.renews_layers  # set by `--fresh`
-        flags = ["--no-cache"] if is_fresh_run or cache.failed_try else []
-        if cache.salt:
-            flags += [f"--add-host={cache.salt}.invalid:127.0.0.2", f"--build-arg=BUILDKIT_CACHE_MOUNT_NS={cache.salt}"]
+        flags = ["--no-cache"] if is_fresh_run or cache.failed_command else []
+        flags += _salt_flags(cache.salt)
         self._registry.tags.setdefault(tag, "")  # the registry records a manifest only for a tag that is listed
         if cache.bundle:
-            with self._warning("restored"):
+            with self._errors_as_warning("restored"):
                 if manifest := (await self._images.blobs.open(cache.bundle)).get("manifest"):
                     flags.append(f"--cache-from=type=registry,ref={BUILD_REGISTRY}/{_REPOSITORY}@{manifest}")
-        if cache.files_hash:
+        if cache.storage_key:
             how = "type=registry,mode=max,image-manifest=true,ignore-error=true"
             flags.append(f"--cache-to={how},ref={BUILD_REGISTRY}/{_REPOSITORY}:{tag}")
         return flags
@@ -121,9 +122,9 @@ class StoredLayers:
         cache = self._cache_of(step)
         if cache.bundle and (error := self._take_read_error(step)):
             self._warn_of("restored", error)
-            cache = replace(cache, bundle="", image="", failed_try=key)
+            cache = replace(cache, bundle="", last_image="", failed_command=key)
             self._save(step, cache)
-        return cache.failed_try == key
+        return cache.failed_command == key
 
     async def settle_digest(self, step: Step, digest: str, read: FetchBlob) -> dict[str, bytes]:
         """Record the image `digest` as the cache's last image, unless it is the previous image under a new digest.
@@ -133,79 +134,50 @@ class StoredLayers:
         can keep the previous digest. Otherwise return {}.
         """
         cache = self._cache_of(step)
+        is_kept_by_masters = bool(cache.generation)
+        if digest == cache.last_image or not is_kept_by_masters:
+            return {}
         blobs = self._images.blobs
         with suppress(ExecutionError, RegistryError, OSError):  # after an error, the caller just uses the new digest
-            is_already_recorded = digest == cache.image
-            is_kept_by_masters = bool(cache.generation)
-            if is_already_recorded or not is_kept_by_masters:
-                return {}
             # If anything below fails, the cache is left without a last image.
-            self._save(step, replace(cache, image=""))
+            self._save(step, replace(cache, last_image=""))
             built = await read_documents(read, digest)
-            if cache.image:
-                earlier = await read_documents(blobs.read, cache.image)
+            if cache.last_image:
+                earlier = await read_documents(blobs.read, cache.last_image)
                 if is_same_image(earlier, built):
                     self._save(step, cache)  # put back the last image, which was cleared above
                     return earlier
             for content in built.values():
                 await blobs.put(content)
-            self._save(step, replace(cache, image=digest))
+            self._save(step, replace(cache, last_image=digest))
         return {}
 
     async def store(self, step: Step, options: BuildOptions) -> None:
         """Store the layers that a successful build has exported."""
         # A build can succeed although it could not read or write its layers, so report such errors now.
-        self._warn_of("restored", self._registry.errors.pop(_READS, None))
-        self._warn_of("stored", self._registry.errors.pop(_WRITES, None))
+        self._warn_of("restored", self._registry.errors.pop(_READ_ERROR, None))
+        self._warn_of("stored", self._registry.errors.pop(_WRITE_ERROR, None))
         cache = self._cache_of(step)
-        manifest = self._registry.tags.get(short_hash(step.id))
-        if not (cache.files_hash and manifest):  # BuildKit exports nothing if the Dockerfile adds no layer
+        manifest = self._registry.tags.get(_export_tag(step))
+        if not (cache.storage_key and manifest):  # BuildKit exports nothing if the Dockerfile adds no layer
             return
-        with self._warning("stored"):
+        with self._errors_as_warning("stored"):
             if await self._was_discarded(cache, step, options):
                 return  # storing the layers would bring the discarded cache back
-            files_hash = cache.files_hash
             if self._images.has_private_base:  # the layers may hold secrets, so no other Git ref may read them
-                files_hash += OWN_REF  # the masters recognize such layers by this suffix
-            await self._send(replace(cache, files_hash=files_hash), manifest)
+                cache = replace(cache, storage_key=cache.storage_key + OWN_REF)
+            await self._upload(cache, manifest)
 
-    def _take_read_error(self, step: Step) -> Exception | None:
-        """Remove and return the registry's error from reading the stored layers, if there is one."""
-        # The registry's errors are lost when the agent restarts, so a restart counts as a failed read.
-        restart_error = None if step.id in self._begun else RegistryError("the agent restarted during the build")
-        return self._registry.errors.pop(_READS, restart_error)
-
-    async def _was_discarded(self, cache: _Cache, step: Step, options: BuildOptions) -> bool:
-        """Return whether a cache from an earlier run was removed (`cache rm`) or renewed (`--fresh`) meanwhile."""
-        if cache.generation == self._assign.run_id:  # this run created the cache
-            return False
-        found = await self._ask(step, options)
-        if not found.bundle:
-            return True
-        labels = await self._images.blobs.open(found.bundle)
-        return labels.get("generation") != cache.generation
-
-    async def _ask(self, step: Step, options: BuildOptions) -> FoundLayers:
-        """Ask the masters for the stored layers of this build, with a hash of the secrets that can end up in them.
-
-        The response's `secrets` is a keyed digest of that hash. Unlike the hash, it is safe to store, so salts use it.
-        """
-        uses = secrets_in_layers(step)
-        values = self._secrets.variables(step) | self._secrets.files(step)
-        tokens = (PROVIDER_TOKEN, ID_TOKEN)  # their values are new in every attempt, so True is hashed instead
-        inputs = [(one.name, True if one.name.startswith(tokens) else values[one.variable]) for one in uses]
-        secrets = short_hash(inputs, list(options.secrets)) if uses else ""
-        wanted = LayersRequest(**self._images.about, build=short_hash(self._assign.task.name, step.id), secrets=secrets)
-        return await self._images.transfers.requests.layers(wanted)
+    # --- Choosing a build's cache ---
 
     async def _choose_cache(self, step: Step, options: BuildOptions) -> _Cache:
         """Return the cache for a build. If none is usable, return one with a unique salt, which matches no layer."""
-        with self._warning("restored"):
-            if cache := await self._find(step, options):
+        with self._errors_as_warning("restored"):
+            if cache := await self._reusable_cache(step, options):
                 return cache
         return _Cache(salt=short_hash(self._assign.attempt_id, step.id))
 
-    async def _find(self, step: Step, options: BuildOptions) -> _Cache | None:
+    async def _reusable_cache(self, step: Step, options: BuildOptions) -> _Cache | None:
         """Return the cache that a build uses, or None if it must not reuse any layer.
 
         The masters keep the layers if they support that (`stores_layers`), unless the build names an image in the
@@ -215,10 +187,10 @@ class StoredLayers:
             return None
         if not self._assign.stores_layers:
             # Secrets need a salt, but these masters cannot supply the digest for it.
-            return None if secrets_in_layers(step) else _Cache(salt="")
+            return None if secrets_in_layers(step) else _UNSALTED
         if options.cache_image and not secrets_in_layers(step):
-            return _Cache(salt="")  # without a generation and without secrets, the build needs no salt
-        found = await self._ask(step, options)
+            return _UNSALTED  # without a generation and without secrets, the build needs no salt
+        found = await self._look_up(step, options)
         if options.cache_image:  # the user's own registry holds the layers, so there is no generation
             return _Cache(salt=short_hash(found.secrets))
         return await self._open_stored_cache(found)
@@ -227,52 +199,87 @@ class StoredLayers:
         """Return the cache that the masters have found. If they have none, start a new generation."""
         labels = dict[str, str]()
         if found.bundle:
-            with self._warning("restored"):
+            with self._errors_as_warning("restored"):
                 labels = await self._images.blobs.open(found.bundle)
         generation = labels.get("generation", self._assign.run_id)
         may_store_caches = bool(self._assign.layer_cache)  # the masters leave it empty if the run may only read caches
-        files_hash = found.files_hash if may_store_caches else ""
         cache = _Cache(
             salt=short_hash(found.secrets, generation),
-            files_hash=files_hash,
+            storage_key=found.files_hash if may_store_caches else "",
             generation=generation,
             bundle=found.bundle,
-            image=labels.get("image", ""),
+            last_image=labels.get("image", ""),
         )
-        if files_hash and not found.bundle:
+        if cache.storage_key and not found.bundle:
             # Store the new generation at once, without layers. If this build fails, the next one then gets the same
             # salt, and can use the layers that remain on the agent's disk.
-            with self._warning("stored"):
-                await self._send(cache, manifest="")
+            with self._errors_as_warning("stored"):
+                await self._upload(cache, manifest="")
         return cache
 
-    async def _send(self, cache: _Cache, manifest: str) -> None:
+    # --- Requests to the masters ---
+
+    async def _look_up(self, step: Step, options: BuildOptions) -> FoundLayers:
+        """Ask the masters for the stored layers of this build, with a hash of the secrets that can end up in them.
+
+        The response's `secrets` is a keyed digest of that hash. Unlike the hash, it is safe to store, so salts use it.
+        """
+        uses = secrets_in_layers(step)
+        values = self._secrets.variables(step) | self._secrets.files(step)
+        hashed_secrets: list[tuple[str, object]] = []
+        for use in uses:
+            is_token = use.name.startswith((PROVIDER_TOKEN, ID_TOKEN))  # a token has a new value in every attempt
+            hashed_secrets.append((use.name, True if is_token else values[use.variable]))
+        secrets = short_hash(hashed_secrets, list(options.secrets)) if uses else ""
+        wanted = LayersRequest(**self._images.about, build=short_hash(self._assign.task.name, step.id), secrets=secrets)
+        return await self._images.transfers.requests.layers(wanted)
+
+    async def _was_discarded(self, cache: _Cache, step: Step, options: BuildOptions) -> bool:
+        """Return whether a cache from an earlier run was removed (`cache rm`) or renewed (`--fresh`) meanwhile."""
+        if cache.generation == self._assign.run_id:  # this run created the cache
+            return False
+        found = await self._look_up(step, options)
+        if not found.bundle:
+            return True
+        labels = await self._images.blobs.open(found.bundle)
+        return labels.get("generation") != cache.generation
+
+    async def _upload(self, cache: _Cache, manifest: str) -> None:
         """Upload the cache as a bundle, and report the bundle to the masters if it differs from the restored one.
 
         The bundle holds the layers that `manifest` lists, and the documents of the last image. If `manifest` is "", the
         bundle has no layers.
         """
         parts = await self._images.blobs.parts_of(manifest) if manifest else {}
-        if cache.image:
-            for digest in await read_documents(self._images.blobs.read, cache.image):
+        if cache.last_image:
+            for digest in await read_documents(self._images.blobs.read, cache.last_image):
                 parts[digest] = self._images.blobs.sizes[digest]
         about: dict[str, Any] = {**self._images.about, "size": sum(parts.values()), "files": len(parts)}
         await self._images.transfers.announce(UploadRequest(**about))
-        labels = {"generation": cache.generation, "manifest": manifest, "image": cache.image}
+        labels = {"generation": cache.generation, "manifest": manifest, "image": cache.last_image}
         bundle = (await self._images.blobs.store(parts, labels)).name
         if bundle != cache.bundle:
-            event = CacheStored(**about, at=now_ms(), key=LAYERS_KEY, files_hash=cache.files_hash, bundle=bundle)
+            event = CacheStored(**about, at=now_ms(), key=LAYERS_KEY, files_hash=cache.storage_key, bundle=bundle)
             await self._images.report(event)
 
+    # --- The journal, errors and warnings ---
+
     def _cache_of(self, step: Step) -> _Cache:
-        fields = self._entry.read(_NOTE + step.id)
-        return _Cache(*fields) if fields else _Cache(salt="")
+        fields = self._entry.read(_JOURNAL_KEY + step.id)
+        return _Cache(*fields) if fields else _UNSALTED
 
     def _save(self, step: Step, cache: _Cache) -> None:
-        self._entry.write(_NOTE + step.id, astuple(cache))
+        self._entry.write(_JOURNAL_KEY + step.id, astuple(cache))
+
+    def _take_read_error(self, step: Step) -> Exception | None:
+        """Remove and return the registry's error from reading the stored layers, if there is one."""
+        # The registry's errors are lost when the agent restarts, so a restart counts as a failed read.
+        has_restarted = step.id not in self._steps_begun_since_start
+        restart_error = RegistryError("the agent restarted during the build") if has_restarted else None
+        return self._registry.errors.pop(_READ_ERROR, restart_error)
 
     @contextmanager
-    def _warning(self, what: str) -> Iterator[None]:
+    def _errors_as_warning(self, what: str) -> Iterator[None]:
         """Turn an error in the block into a warning that the cache was not `what`: "restored" or "stored"."""
         try:
             yield
@@ -282,3 +289,19 @@ class StoredLayers:
     def _warn_of(self, what: str, error: Exception | None) -> None:
         if error is not None:
             self._warn(failure_of(f"the layer cache was not {what}", error).reason)
+
+
+def _salt_flags(salt: str) -> list[str]:
+    """Return the flags that add a salt to BuildKit's cache keys, which leave out secrets.
+
+    The salt is passed as a made-up host name, because BuildKit adds host names to the cache key of every RUN
+    instruction, but not to the image. It is also the namespace of the build's cache mounts (`RUN --mount=type=cache`).
+    """
+    if not salt:
+        return []
+    return [f"--add-host={salt}.invalid:127.0.0.2", f"--build-arg=BUILDKIT_CACHE_MOUNT_NS={salt}"]
+
+
+def _export_tag(step: Step) -> str:
+    """Return the tag in the agent's registry to which BuildKit exports the layers of a step."""
+    return short_hash(step.id)

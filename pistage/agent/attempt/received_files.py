@@ -7,11 +7,6 @@ different users.
 An artifact is "foreign" if it comes from a matrix job with other matrix values than this job's. For example, the job
 `os: windows` may need `build.dist`, which only the jobs `os: linux` and `os: macos` have stored. It then gets only the
 files that are in both of those artifacts.
-
-Symbolic links that point outside their artifact are created last. Until then they are collected in `links`, by
-workspace path. A later artifact removes from `links` the paths that it replaces.
-
-The argument `is_kept` of `FileTransfers` methods also caches the downloaded data on the agent's disk.
 """
 
 from __future__ import annotations
@@ -51,14 +46,6 @@ def has_opened_artifacts(entry: JournalEntry) -> bool:
     return bool(entry.read(_OPENED))
 
 
-class _Arrival(Frozen):
-    """The modification times and permissions that all restored artifacts of an attempt get. See `FileTransfers.put`."""
-
-    mtime_ns: int
-    offsets_ns: Mapping[str, int]
-    is_open: bool
-
-
 class ReceivedFiles:
     """Writes or mounts the files of one attempt's assignment into its workspace."""
 
@@ -81,20 +68,20 @@ class ReceivedFiles:
         if conflict := await find_conflict(self._assign.files, read_index, self._transfers.requests.get):
             raise ExecutionError(FailureClass.REFUSED, conflict)
         tree = await self._executor.workspace()
-        arrival = await self._prepare_arrival()
-        links: dict[str, BundleEntry] = {}
-        # The foreign artifacts of a source are restored together, when the loop reaches the first of them. The list is
-        # reversed here because a dict keeps the last value that it is given for a key.
-        first_foreign = {files.source: files for files in reversed(self._assign.files) if files.is_foreign}
+        writer = _ArtifactWriter(self._executor, self._transfers, tree, await self._choose_attributes())
+        foreign_sources: set[str] = set()  # all foreign artifacts of a source are restored with the first of them
         for files in self._assign.files:
             with _restoring(files):
-                if files.is_foreign:
-                    if files is first_foreign[files.source]:
-                        await self._copy_common_files(tree, files, arrival, links)
-                    continue
-                is_mounted = mounted is not None and await self._mount(mounted, files, arrival, links)
-                if not is_mounted:
-                    await self._copy(tree, files, arrival, links)
+                if not files.is_foreign:
+                    is_mounted = mounted is not None and await writer.mount(mounted, files)
+                    if not is_mounted:
+                        await writer.copy(files)
+                elif files.source not in foreign_sources:
+                    foreign_sources.add(files.source)
+                    await self._copy_common_files(writer, files)
+        await self._create_links(tree, writer.outer_links, is_on_host=is_on_host)
+
+    async def _create_links(self, tree: FileTree, links: dict[str, BundleEntry], *, is_on_host: bool) -> None:
         # These links give the directory of a matrix job the name that it had up to 0.5.0, such as `.NET8 -> %2ENET8`.
         await add_job_links(links, self._assign.files, tree)
         skipped_links = await restore_links(tree, links.values(), is_on_host=is_on_host)
@@ -114,7 +101,7 @@ class ReceivedFiles:
                 whose = " for this job" if self._assign.matrix and not wanted.directory else ""
                 self._warnings.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}{whose}")
 
-    async def _prepare_arrival(self) -> _Arrival:
+    async def _choose_attributes(self) -> _FileAttributes:
         """Choose the artifacts' modification times and permissions.
 
         "Lookalikes" are files with the same name and size, such as `a/VERSION` and `b/VERSION`. BuildKit confuses them
@@ -133,7 +120,7 @@ class ReceivedFiles:
             self._entry.write(_OPENED, True)
         # Artifacts get the current time, like a checkout. Otherwise an artifact of a reused task could seem older than
         # a cached build that was made from other contents.
-        return _Arrival(mtime_ns=time.time_ns(), offsets_ns=await lookalikes.time_offsets(), is_open=is_open)
+        return _FileAttributes(mtime_ns=time.time_ns(), offsets_ns=await lookalikes.time_offsets(), is_open=is_open)
 
     async def _fetch_user(self, step: Step) -> str:
         """Return the user that a step runs as, or "0" (root) if that is unknown. This may pull the step's image.
@@ -148,9 +135,7 @@ class ReceivedFiles:
                 user = await self._executor.known_user(step)
         return user or "0"
 
-    async def _copy_common_files(
-        self, tree: FileTree, first: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]
-    ) -> None:
+    async def _copy_common_files(self, writer: _ArtifactWriter, first: StoredFiles) -> None:
         """Write the files that are in every foreign artifact of `first.source`, and warn if others are left out.
 
         The files are copied from `first`. `find_conflict` has checked that they are equal in all of the artifacts.
@@ -161,7 +146,7 @@ class ReceivedFiles:
             _root, bundle_entries = await self._transfers.read_placed(bundle, is_kept=True)
             listings.append(bundle_entries)
         if paths := common_paths(listings):
-            await self._copy(tree, first, arrival, links, only=paths)
+            await writer.copy(first, only=paths)
         entries = (entry for listing in listings for entry in listing)
         if any(entry.path not in paths and entry.kind is not FileKind.DIRECTORY for entry in entries):
             self._warnings.add(
@@ -169,63 +154,80 @@ class ReceivedFiles:
                 "so it gets only the files that all of them have stored"
             )
 
-    async def _copy(
-        self,
-        tree: FileTree,
-        files: StoredFiles,
-        arrival: _Arrival,
-        links: dict[str, BundleEntry],
-        only: set[str] | None = None,
+
+class _FileAttributes(Frozen):
+    """The modification times and permissions that all restored artifacts of an attempt get. See `FileTransfers.put`."""
+
+    mtime_ns: int
+    offsets_ns: Mapping[str, int]
+    is_open: bool
+
+
+class _ArtifactWriter:
+    """Puts artifacts into the workspace one after another, so that a later one replaces the files of an earlier one.
+
+    Symbolic links that point outside their artifact are not created, but collected in `outer_links` by workspace path,
+    for the caller to create last. The argument `is_kept` of `FileTransfers` caches downloads on the agent's disk.
+    """
+
+    def __init__(
+        self, executor: Executor, transfers: FileTransfers, tree: FileTree, attributes: _FileAttributes
     ) -> None:
-        """Write an artifact into the workspace. The task's own checkpoint keeps its times."""
+        self._executor = executor
+        self._transfers = transfers
+        self._tree = tree
+        self._attributes = attributes
+        self.outer_links: dict[str, BundleEntry] = {}
+
+    async def copy(self, files: StoredFiles, only: set[str] | None = None) -> None:
+        """Write an artifact, or `only` some of its paths. A checkpoint keeps its times."""
         await self._transfers.put(
             files.bundle,
-            tree,
+            self._tree,
             directory=_directory_of(files),
             is_kept=not _is_checkpoint(files),
             only=only,
-            mtime_ns=None if _is_checkpoint(files) else arrival.mtime_ns,
-            offsets_ns=arrival.offsets_ns,
-            is_open=arrival.is_open,
-            opens_parents=arrival.is_open,
-            outer_links=links,
+            mtime_ns=None if _is_checkpoint(files) else self._attributes.mtime_ns,
+            offsets_ns=self._attributes.offsets_ns,
+            is_open=self._attributes.is_open,
+            opens_parents=self._attributes.is_open,
+            outer_links=self.outer_links,
         )
 
-    async def _mount(
-        self, mounted: MountedTrees, files: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]
-    ) -> bool:
-        """Mount an artifact, with the same effect on the workspace and `links` as `_copy`.
-
-        Return False if the artifact must be copied instead.
-        """
-        bundle = files.bundle
-        below = _directory_of(files)
-
-        async def unpack(new: UnpackedTree) -> None:
-            if arrival.is_open:
-                new.implied_mode = OPEN_DIRECTORY_MODE
-            await self._transfers.put(
-                bundle, new, directory=below, is_kept=True, is_open=arrival.is_open, outer_links=new.outer_links
-            )
-
-        if _is_checkpoint(files) or not mounted.wants_artifact(bundle):
+    async def mount(self, mounted: MountedTrees, files: StoredFiles) -> bool:
+        """Mount an artifact, with the same effect as `copy`. Return False if it must be copied instead."""
+        if _is_checkpoint(files) or not mounted.wants_artifact(files.bundle):
             return False
+        attributes = self._attributes
         tree = await self._executor.workspace()
-        unpack_key = (below, arrival.is_open)  # everything besides `bundle` that affects what `unpack` writes
+        unpack_key = (_directory_of(files), attributes.is_open)  # all that affects `_unpack`, besides the bundle
+        unpack = partial(self._unpack, files)
         provided = await mounted.provide(
-            bundle, unpack_key, unpack, tree, mtime_ns=arrival.mtime_ns, offsets_ns=arrival.offsets_ns
+            files.bundle, unpack_key, unpack, tree, mtime_ns=attributes.mtime_ns, offsets_ns=attributes.offsets_ns
         )
         if provided is None:
             return False
         unpacked, _moves = provided
-        root = await self._transfers.read_root(bundle, is_kept=True)
-        # Drop each earlier link at whose path this artifact has an entry. Implied directories do not count: an artifact
-        # with the file `a/b` but no entry for `a` leaves an earlier link `a` in `links`.
-        for replaced in await unpacked.look_at(sorted(links.keys() - unpacked.implied)):
-            del links[replaced.path]
-        for path, link in unpacked.outer_links.items():
-            links[path] = link if root.keeps_times else replace(link, mtime_ns=arrival.mtime_ns)
+        await self._merge_outer_links(files, unpacked)
         return True
+
+    async def _unpack(self, files: StoredFiles, target: UnpackedTree) -> None:
+        is_open = self._attributes.is_open
+        if is_open:
+            target.implied_mode = OPEN_DIRECTORY_MODE
+        directory = _directory_of(files)
+        await self._transfers.put(
+            files.bundle, target, directory=directory, is_kept=True, is_open=is_open, outer_links=target.outer_links
+        )
+
+    async def _merge_outer_links(self, files: StoredFiles, unpacked: UnpackedTree) -> None:
+        """Drop the earlier links that a mounted artifact replaces, and add its own."""
+        root = await self._transfers.read_root(files.bundle, is_kept=True)
+        # Implied directories replace nothing: an artifact with the file `a/b` but no entry for `a` leaves a link `a`.
+        for replaced in await unpacked.look_at(sorted(self.outer_links.keys() - unpacked.implied)):
+            del self.outer_links[replaced.path]
+        for path, link in unpacked.outer_links.items():
+            self.outer_links[path] = link if root.keeps_times else replace(link, mtime_ns=self._attributes.mtime_ns)
 
 
 def _is_checkpoint(files: StoredFiles) -> bool:

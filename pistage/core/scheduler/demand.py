@@ -1,20 +1,16 @@
 """Autoscaling demand: counts the tasks that would start now if there were enough agents.
 
-The scheduler keeps queued tasks in "lines". All tasks of a line have the same:
+More agents would not help a task that a concurrency limit or a quota holds back. `_Simulation` therefore pretends to
+start the queued tasks in order of priority, and counts those that the limits allow.
 
-- shape: their project and their requirements on an agent. A shape with a `pin` is tied to one agent, so
-  more agents would not help it.
+It works on whole "lines", in which the scheduler keeps its queued tasks. All tasks of a line have the same:
+
+- shape: their project and their requirements on an agent.
 - band: their project, user, queue and priority.
 - gate: the concurrency group of their run (`gate.group`), their own (`gate.task_group`), and whether their runs have
-  begun (`gate.is_begun`).
+  begun (`gate.is_begun`). The limits on concurrent runs do not block the tasks of a run that has begun.
 
-A line is sorted by "places". A place is a task's sort key: (creation time of its run, run ID, rank in the run).
-
-`view.gates` is not a list of gates, but the `RunLimits` that tracks the active runs. `hold` counts a run as active, and
-`release` undoes that. An active run has "begun", and the limits on concurrent runs no longer block its tasks. A task
-with a `concurrency` of its own also needs a "slot" in that group.
-
-A "gang" is a set of tasks that must share one agent.
+Iterating over a line yields the "place" of each task, which is its sort key: (creation time of its run, run ID, rank).
 """
 
 from __future__ import annotations
@@ -70,106 +66,110 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
     """
     lines: list[WaitingLine] = []
     for shape in view.shapes:
-        if shape.pin is None:
+        if shape.pin is None:  # more agents would not help a shape that is pinned to one agent
             lines += islice(_open_lines(view, shape), LINES_MAX)
     # The highest effective priority (`level`) comes first. Among equals, the place of the first task decides.
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
-    counts = _count_startable(view, lines)
-    gangs: set[tuple[str, str]] = set()
-    examined = LEGS_MAX if is_detailed else 0
-    return [_shortage(view, line, count, gangs, examined) for line, count in counts.items() if count]
-
-
-def _count_startable(view: View, lines: Sequence[WaitingLine]) -> dict[WaitingLine, int]:
-    """Count how many tasks of each line could start within the concurrency limits and quotas.
-
-    This simulates starting the tasks, line by line, so that each line gets only what the earlier lines have left. The
-    simulation changes `view`, and undoes its changes before it returns.
-    """
-    counts: dict[WaitingLine, int] = {}
-    begun_runs: list[str] = []
-    slot_holders: list[TaskId] = []
-    reserved: dict[ProjectLoad, list[int]] = {}  # each project's simulated use of CPU, memory and GPUs
+    simulation = _Simulation(view)
     try:
-        for line in lines:
-            project = line.shape.project
-            want = amounts_of(line.shape.demand.resources)
-            used = reserved.get(project, project.reserved)
-            count = _let_through(view.gates, line, _most_tasks(view, line, used, want), begun_runs)
-            counts[line] = count
-            _take_slots(view, line, count, slot_holders)
-            reserved[project] = [taken + count * each for taken, each in zip(used, want, strict=True)]
+        counts = {line: simulation.start_tasks(line) for line in lines}
     finally:
-        for task in slot_holders:
-            view.gates.slots.release(task)
-        for run_id in begun_runs:
-            view.gates.release(run_id)
-    return counts
+        simulation.undo()
+    report = _ShortageReport(view, is_detailed=is_detailed)
+    return [report.describe(line, count) for line, count in counts.items() if count]
 
 
-def _most_tasks(view: View, line: WaitingLine, used: Sequence[int], want: Sequence[int]) -> int:
-    """Return how many tasks of `line` fit into the rest of the project's quota and of their concurrency group."""
-    bounds = [len(line), *_quota_bounds(line.shape.project.quota, used, want)]
-    group = line.gate.task_group
-    if group is not None:
-        bounds.append(view.gates.slots.count_free(group, line.gate.task_limit))
-    return min(bounds)
+class _Simulation:
+    """Pretends to start tasks, so that each line gets only what the earlier lines have left of the limits.
 
-
-def _take_slots(view: View, line: WaitingLine, count: int, holders: list[TaskId]) -> None:
-    """Give the first `count` tasks of `line` a slot in their concurrency group, if any, and add them to `holders`."""
-    if line.gate.task_group is None:
-        return
-    for place in islice(line, count):
-        if entry := view.entry(task_at(place)):
-            view.gates.slots.take(entry.task.id, entry.task.slot)
-            holders.append(entry.task.id)
-
-
-def _quota_bounds(quota: Quota, used: Sequence[int], want: Sequence[int]) -> Iterator[int]:
-    """Yield, for each limited resource that a task wants, how many such tasks the rest of the quota allows."""
-    for most, taken, each in zip(quota.resources, used, want, strict=True):
-        if most is not None and each:
-            yield max(0, most - taken) // each
-
-
-def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, str]], examined: int) -> Shortage:
-    """Describe the first `count` tasks of `line`, which wait only for an agent.
-
-    Only the first `examined` of them count towards `Shortage.begun` and `Shortage.followers`.
-
-    `gangs` holds the (run ID, gang) pairs of the tasks that were counted so far, in any line, and this function adds to
-    it. The first task of a gang needs an agent. The others are its followers.
+    It changes the scheduler's own `RunLimits`, so the caller must call `undo`.
     """
-    followers = 0
-    begun = 0
-    for run_id, position in map(task_at, islice(line, min(count, examined))):
-        if run_id in view.gates.begun:
-            begun += 1
-        entry = view.entry((run_id, position))
-        if entry is None or entry.task.gang is None:
-            continue
-        gang = (run_id, entry.task.gang)
-        if gang in gangs:
-            followers += 1
-        gangs.add(gang)
-    shape = line.shape
-    front = (view.entry(task_at(place)) for place in islice(line, min(count, _OLDEST_SEARCH_MAX)))
-    oldest = min((entry.task for entry in front if entry), key=lambda task: task.ready_at)
-    has_run_group = oldest.group is not None
-    has_queue_limit = line.band.queue.limit is not None
-    has_quota = shape.project.quota != Quota()
-    needs_slot = bool(oldest.slot)
-    is_limited = has_run_group or has_queue_limit or has_quota or needs_slot
-    return Shortage(
-        project=shape.project.name,
-        demand=shape.demand,
-        tasks=count,
-        followers=followers,
-        begun=begun,
-        ready_at=oldest.ready_at,
-        limited_task=(oldest.run_id, oldest.position) if is_limited else None,
-    )
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self._limits = view.gates
+        self._begun_runs: list[str] = []
+        self._slot_holders: list[TaskId] = []
+        self._reserved: dict[ProjectLoad, list[int]] = {}  # each project's simulated use of CPU, memory and GPUs
+
+    def start_tasks(self, line: WaitingLine) -> int:
+        """Start as many tasks of `line` as the quota and the concurrency limits allow, and return their number."""
+        project = line.shape.project
+        per_task = amounts_of(line.shape.demand.resources)
+        used = self._reserved.get(project, project.reserved)
+        bounds = [len(line), *_quota_bounds(project.quota, used, per_task)]
+        task_group = line.gate.task_group
+        if task_group is not None:
+            bounds.append(self._limits.slots.count_free(task_group, line.gate.task_limit))
+        count = _let_through(self._limits, line, min(bounds), self._begun_runs)
+        if task_group is not None:
+            self._take_slots(line, count)
+        self._reserved[project] = [before + count * amount for before, amount in zip(used, per_task, strict=True)]
+        return count
+
+    def undo(self) -> None:
+        for task in self._slot_holders:
+            self._limits.slots.release(task)
+        for run_id in self._begun_runs:
+            self._limits.release(run_id)
+
+    def _take_slots(self, line: WaitingLine, count: int) -> None:
+        """Give the first `count` tasks of `line` a slot in their own concurrency group."""
+        for place in islice(line, count):
+            if entry := self._view.entry(task_at(place)):
+                self._limits.slots.take(entry.task.id, entry.task.slot)
+                self._slot_holders.append(entry.task.id)
+
+
+class _ShortageReport:
+    """Describes the tasks that wait only for an agent, line by line.
+
+    A "gang" is a set of tasks that must share one agent. Its first task, in any line, needs that agent. The others are
+    its followers.
+    """
+
+    def __init__(self, view: View, *, is_detailed: bool) -> None:
+        self._view = view
+        self._examined_max = LEGS_MAX if is_detailed else 0  # tasks per line that count towards the details
+        self._seen_gangs: set[tuple[str, str]] = set()  # (run ID, gang)
+
+    def describe(self, line: WaitingLine, count: int) -> Shortage:
+        """Describe the first `count` tasks of `line`."""
+        followers = 0
+        begun = 0
+        for run_id, position in map(task_at, islice(line, min(count, self._examined_max))):
+            if run_id in self._view.gates.begun:
+                begun += 1
+            entry = self._view.entry((run_id, position))
+            if entry is None or entry.task.gang is None:
+                continue
+            gang = (run_id, entry.task.gang)
+            if gang in self._seen_gangs:
+                followers += 1
+            self._seen_gangs.add(gang)
+
+        front = (self._view.entry(task_at(place)) for place in islice(line, min(count, _OLDEST_SEARCH_MAX)))
+        oldest = min((entry.task for entry in front if entry), key=lambda task: task.ready_at)
+        has_concurrency_group = oldest.group is not None or bool(oldest.slot)
+        has_queue_limit = line.band.queue.limit is not None
+        has_quota = line.shape.project.quota != Quota()
+        is_limited = has_concurrency_group or has_queue_limit or has_quota
+        return Shortage(
+            project=line.shape.project.name,
+            demand=line.shape.demand,
+            tasks=count,
+            followers=followers,
+            begun=begun,
+            ready_at=oldest.ready_at,
+            limited_task=(oldest.run_id, oldest.position) if is_limited else None,
+        )
+
+
+def _quota_bounds(quota: Quota, used: Sequence[int], per_task: Sequence[int]) -> Iterator[int]:
+    """Yield, for each limited resource that a task requests, how many such tasks the rest of the quota allows."""
+    for limit, reserved, requested in zip(quota.resources, used, per_task, strict=True):
+        if limit is not None and requested:
+            yield max(0, limit - reserved) // requested
 
 
 def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
@@ -184,24 +184,22 @@ def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
                 yield line
 
 
-def _let_through(gates: RunLimits, line: WaitingLine, most: int, simulated_runs: list[str]) -> int:
-    """Count how many tasks of `line` could start within the limits on concurrent runs.
+def _let_through(limits: RunLimits, line: WaitingLine, tasks_max: int, begun_runs: list[str]) -> int:
+    """Count how many of the first `tasks_max` tasks of `line` the limits on concurrent runs allow.
 
-    The count is at most `most`. It is found by simulation: each run that could start is recorded as active in `gates`,
-    which tracks the limits, so later calls take that run into account. The IDs of these runs are appended to
-    `simulated_runs`. The caller must release the runs from `gates` afterwards, which also removes them from `apart`.
+    Each run that has to begin for that is counted as active in `limits`, and is appended to `begun_runs`.
     """
     band = line.band
     gate = line.gate
     has_run_limit = gate.group is not None or band.queue.limit is not None or band.project.quota.runs is not None
     if gate.is_begun or not has_run_limit:
-        return most
-    for count, (_created_at, run_id, _rank) in enumerate(islice(line, max(0, most))):
-        if run_id not in gates.begun:
-            if not gates.is_open(band, gate):
+        return tasks_max
+    for count, (_created_at, run_id, _rank) in enumerate(islice(line, max(0, tasks_max))):
+        if run_id not in limits.begun:
+            if not limits.is_open(band, gate):
                 return count
-            gates.hold(run_id, band.queue.name, gate.group, band.project.name)
-            simulated_runs.append(run_id)
+            limits.hold(run_id, band.queue.name, gate.group, band.project.name)
+            begun_runs.append(run_id)
             if band.is_untrusted or band.is_backfill:  # queues and projects do not count these against ordinary runs
-                gates.apart.add(run_id)
-    return most
+                limits.apart.add(run_id)
+    return tasks_max

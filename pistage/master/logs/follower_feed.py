@@ -14,7 +14,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final, Protocol
 
@@ -137,17 +137,7 @@ class ReplicatedRun(Mutable, kw_only=False):
 
         `needed` is the required number of masters, including this one.
         """
-        counts = sorted(
-            (position.match for node_id, position in self.positions.items() if node_id in voters), reverse=True
-        )
-        # `counts` is in descending order, so `others` followers have at least as many records as its `others`-th entry.
-        others = needed - 1
-        if others <= 0:
-            reached = self.count
-        elif len(counts) >= others:
-            reached = min(self.count, counts[others - 1])
-        else:
-            reached = 0
+        reached = self._count_on_enough_masters(needed, voters)
         has_progress = reached > self.replicated_count
         if has_progress:
             self.replicated_at = time.monotonic()
@@ -157,6 +147,20 @@ class ReplicatedRun(Mutable, kw_only=False):
             if not unreplicated.answer.done():
                 unreplicated.answer.set_result(unreplicated.appended)
         return has_progress
+
+    def _count_on_enough_masters(self, needed: int, voters: frozenset[str]) -> int:
+        """Return how many records are on `needed` masters, including this one.
+
+        For example, if 3 masters are needed and the followers have 9, 7 and 2 records, then two of them have 7.
+        """
+        followers_needed = needed - 1
+        if followers_needed <= 0:
+            return self.count
+        counts = [position.match for node_id, position in self.positions.items() if node_id in voters]
+        if len(counts) < followers_needed:
+            return 0
+        counts.sort(reverse=True)
+        return min(self.count, counts[followers_needed - 1])
 
 
 class FollowerFeed:
@@ -182,9 +186,7 @@ class FollowerFeed:
         self._on_match = on_match
         self._timing = timing
         self._has_due = asyncio.Event()
-        # After the follower has rejected a batch, these runs are sent one by one, to find the run that it rejects.
-        self._suspects: set[str] = set()
-        self._sent_alone: str | None = None  # the suspect in the last request, or None if that was an ordinary batch
+        self._bad_run_search = _BadRunSearch()
 
     def offer(self, run: ReplicatedRun) -> None:
         """Queue a run for replication, so that this follower is sent the missing part of the run's log."""
@@ -221,20 +223,15 @@ class FollowerFeed:
             log.warning("master=%s does not accept logs: %s", self.node_id, refusal)
         self.last_error = str(refusal)
         self.compared_at = float("-inf")  # the follower may miss logs in the meantime, so compare again soon
-        if refusal.code is not Code.INVALID:
-            return
-        # One bad run must not stop the others: send the runs one by one to find it, then skip it.
-        if self._sent_alone is None:
-            self._suspects = set(self.due)
-        else:
-            self.forget(self._sent_alone)
-            self._suspects.clear()
+        if refusal.code is Code.INVALID:
+            bad_run_id = self._bad_run_search.note_rejection(self.due)
+            if bad_run_id is not None:
+                self.forget(bad_run_id)
 
     def _next_runs(self) -> list[ReplicatedRun]:
-        self._sent_alone = next((run_id for run_id in self.due if run_id in self._suspects), None)
-        if self._sent_alone is not None:
-            return [self.due[self._sent_alone]]
-        self._suspects.clear()  # any that remain have left the queue
+        suspect_id = self._bad_run_search.next_suspect(self.due)
+        if suspect_id is not None:
+            return [self.due[suspect_id]]
         # Runs with frames that await an acknowledgement go first. Other runs fill the rest of the batch.
         live = [run for run in self.due.values() if run.unreplicated][:RUNS_AT_ONCE]
         rest = (run for run in self.due.values() if not run.unreplicated)
@@ -279,7 +276,7 @@ class FollowerFeed:
         """
         position = run.position_of(self.node_id)
         self.due.pop(run.run_id, None)
-        self._suspects.discard(run.run_id)
+        self._bad_run_search.note_answer(run.run_id)
         if fit.is_taken:
             position.match = max(position.match, fit.count)
             position.next = fit.count
@@ -294,3 +291,32 @@ class FollowerFeed:
 def deadline_in(seconds: float) -> float:
     """Return the monotonic time that is `seconds` from now."""
     return time.monotonic() + seconds
+
+
+class _BadRunSearch:
+    """Finds the run for which a follower rejects a request as invalid, so that this run does not stop the others.
+
+    After such a rejection, all queued runs are suspects. They are sent one by one, until one is rejected on its own.
+    """
+
+    def __init__(self) -> None:
+        self._suspects: set[str] = set()
+        self._sent_alone: str | None = None  # the suspect in the last request, or None if that was an ordinary request
+
+    def next_suspect(self, queued_ids: Iterable[str]) -> str | None:
+        """Return the id of the run to send alone in the next request, or None if no queued run is a suspect."""
+        self._sent_alone = next((run_id for run_id in queued_ids if run_id in self._suspects), None)
+        if self._sent_alone is None:
+            self._suspects.clear()
+        return self._sent_alone
+
+    def note_answer(self, run_id: str) -> None:
+        self._suspects.discard(run_id)
+
+    def note_rejection(self, queued_ids: Iterable[str]) -> str | None:
+        """Note that the last request was invalid. Return the id of the bad run, or None if it is not known yet."""
+        if self._sent_alone is None:
+            self._suspects = set(queued_ids)
+        else:
+            self._suspects.clear()
+        return self._sent_alone

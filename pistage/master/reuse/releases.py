@@ -1,12 +1,12 @@
-"""Computes the digests that identify a release: what its deploying task receives.
+"""Computes the digest that identifies a release, which is everything that a deploying task receives.
 
 Two deployments have the same release if their digests are equal. The digest is computed like the key for reusing a
 task's result, but without secrets. It covers the task's definition with the outputs that it reads, its artifacts and
-its checked-out files.
+its checked-out files. For example, two commits are the same release if the task gets only an artifact, which is equal
+for both. If the task gets nothing that shows what it deploys, each commit is a release of its own.
 
-A `DeploymentCase` has what the leader knows about a waiting deployment. `case.own` is that deployment, and
-`case.stored` is its run's repository, or None if the run has none or it was removed. The "jobs" of a deployment are
-the jobs of its matrix, or else just its task. Settings such as the approval and the checkout are read from the first.
+A `DeploymentCase` has what the leader knows about a waiting deployment, which is `case.own`. The "jobs" of a deployment
+are the jobs of its matrix, or else just its task. Settings such as the approval and checkout are read from the first.
 """
 
 from __future__ import annotations
@@ -59,32 +59,27 @@ async def contents_of(replica: Replica, digests: ContentDigests, case: Deploymen
 
 
 async def _digest_of(replica: Replica, digests: ContentDigests, case: DeploymentCase) -> str | None:
-    """Return the digest of everything that the jobs of a deployment receive, or None if that cannot be known.
-
-    The digest has two parts, separated by a dot. The first covers the jobs' inputs with the commit id masked out. The
-    second covers the exact inputs, the checked-out files and, where it is needed, the commit id.
-    """
+    """Return the digest of everything that the jobs of a deployment receive, or None if that cannot be known."""
     async with replica.reader.snapshot() as snapshot:
         rows = await deployment_queries.jobs_of(snapshot, case)
         if not rows:
             return None
         plan: Plan = codec.from_json(Plan, (await reuse_queries.run(snapshot, case.run_id))["plan"])
         jobs = await asyncio.to_thread(list, map(resolved_task, rows))
-        received = [await file_queries.files_at_start(snapshot, case.run_id, job) for job in jobs]
+        artifacts_by_job = [await file_queries.files_at_start(snapshot, case.run_id, job) for job in jobs]
     if jobs[0].approval is not None and json.loads(jobs[0].approval.inputs):
         return None  # the approver will enter values, which are a part of the release and are not known yet
+
     commit = case.own.commit
+    repository = case.stored  # None if the run has no repository, or it was removed
     has_checkout = jobs[0].checkout is not None
-    needs_commit = _is_identified_by_commit(
-        jobs[0],
-        unresolved=codec.from_json(Task, rows[0]["spec"]),
-        has_files=any(received) or (has_checkout and case.stored is not None),
-    )
-    # A commit can identify the release, or supply its files, only if the commit's repository is known.
-    checks_out_commit = has_checkout and bool(commit)
-    needs_repository = needs_commit or checks_out_commit
-    if needs_repository and case.stored is None:
-        return None
+    unresolved_job = codec.from_json(Task, rows[0]["spec"])
+    has_inputs = _receives_outputs(unresolved_job) or any(artifacts_by_job) or (has_checkout and repository is not None)
+    is_identified_by_commit = not has_inputs or _has_hidden_inputs(jobs[0])
+    depends_on_commit = is_identified_by_commit or (has_checkout and bool(commit))
+    if depends_on_commit and repository is None:
+        return None  # a commit can identify the release, or supply its files, only if its repository is known
+
     inputs = [
         TaskInputs(
             scope=(case.own.file,),
@@ -93,38 +88,31 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
             artifacts=await digests.of_artifacts(artifacts),
             dates=mentioned_dates(job, plan.scheduled),
         )
-        for row, job, artifacts in zip(rows, jobs, received, strict=True)
+        for row, job, artifacts in zip(rows, jobs, artifacts_by_job, strict=True)
     ]
     files_digest = ""
-    if case.stored and has_checkout:
-        [files_digest] = await digests.of_commit(case.stored, commit, [_ALL_FILES])
-    own_commit = commit if needs_commit else ""
-    masked = await asyncio.to_thread(_hashed, (_without_commit(one, commit) for one in inputs))
-    exact = await asyncio.to_thread(_hashed, inputs, own_commit)
-    no_inputs = ()  # only the two digests are combined
-    exact_with_files = _hashed(no_inputs, exact, files_digest)
-    return f"{masked}.{exact_with_files}"  # this form must stay, because Pistage 0.5.0 has stored releases in it
+    if repository and has_checkout:
+        [files_digest] = await digests.of_commit(repository, commit, [_ALL_FILES])
+    return await _combine(inputs, files_digest, commit, includes_commit=is_identified_by_commit)
 
 
-def _is_identified_by_commit(job: Task, *, unresolved: Task, has_files: bool) -> bool:
-    """Return whether each commit is a release of its own, because the job's inputs do not show what it deploys.
+async def _combine(inputs: list[TaskInputs], files_digest: str, commit: str, *, includes_commit: bool) -> str:
+    """Return a digest of the form MASKED.EXACT. The form must stay, because Pistage 0.5.0 has stored releases in it.
 
-    `unresolved` is the job before its runtime expressions were evaluated. `has_files` says that the deployment gets
-    artifacts, or a checkout of a known repository.
+    MASKED covers the jobs' inputs with the commit id masked out. EXACT covers the inputs as they are, the checked-out
+    files and, with `includes_commit`, the commit id.
     """
-    has_inputs = _receives_outputs(unresolved) or has_files
-    return not has_inputs or _has_hidden_inputs(job)
+    masked = await asyncio.to_thread(_hash_inputs, (_without_commit(job, commit) for job in inputs))
+    of_inputs = await asyncio.to_thread(_hash_inputs, inputs, commit if includes_commit else "")
+    exact = _hash_texts([of_inputs, files_digest])
+    return f"{masked}.{exact}"
 
 
 def _has_hidden_inputs(task: Task) -> bool:
     """Return whether a task can get contents in a way that the digest does not cover: from a mount or a variable."""
-    has_volumes = any(one.mounts for one in task.containers)
-    return has_volumes or _reads_run_variables(task)
-
-
-def _reads_run_variables(task: Task) -> bool:
-    """Return whether a step reads an environment variable that describes the run or its commit."""
-    # `absent_variables` yields exactly these variables. They are "absent" from tasks with `reuse`.
+    if any(container.mounts for container in task.containers):
+        return True
+    # `absent_variables` yields the variables about the run or its commit that a step reads.
     return any(name for step in task.steps() for name in absent_variables(step))
 
 
@@ -138,10 +126,17 @@ def _without_commit(inputs: TaskInputs, commit: str) -> TaskInputs:
 
 
 def _receives_outputs(task: Task) -> bool:
-    """Return whether the steps of an unresolved task get an output of another task, such as the digest of an image."""
-    given = (one.text for one in task.late if one.kind in _GIVEN)
-    return any(path[0] == NEEDS for text in given for path in paths_read_by(text))
+    """Return whether a task's steps get an output of another task, such as the digest of an image.
+
+    `task` must be unresolved: its runtime expressions (`late`) have not yet been replaced by their values.
+    """
+    expressions = (one.text for one in task.late if one.kind in _GIVEN)
+    return any(path[0] == NEEDS for text in expressions for path in paths_read_by(text))
 
 
-def _hashed(inputs: Iterable[TaskInputs], *more: str) -> str:
-    return hashlib.sha256(json.dumps([*(key_of(one).key for one in inputs), *more]).encode()).hexdigest()[:32]
+def _hash_inputs(inputs: Iterable[TaskInputs], *more: str) -> str:
+    return _hash_texts([*(key_of(job).key for job in inputs), *more])
+
+
+def _hash_texts(texts: list[str]) -> str:
+    return hashlib.sha256(json.dumps(texts).encode()).hexdigest()[:32]

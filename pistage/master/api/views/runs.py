@@ -1,12 +1,9 @@
-"""Reads runs, tasks and their notifications from the state, and converts them to their API form.
+"""Reads a run from the state, and converts it to its API form. `tasks` converts the rows of its tasks and steps.
 
-- "Head" has nothing to do with Git here. A variable `head` is a run's database row. The types `RunHead` and
-  `AttemptHead` are the API's summaries of a run without its tasks, and of an attempt without its steps.
-- A task `is_late` if a part of it is decided only during the run, such as a runtime expression or an approval. Its
-  column `late` holds the values of its runtime expressions.
-- A run's "caption" is what is displayed about it besides its name: its title, parameters and scheduled time.
-- A "call" is a task that adds another pipeline's tasks to the run. With a matrix, it has one "item" per combination.
-- A task's "awaited runs" are scheduled runs of other pipelines that it waits for.
+`show_run` skips each query for which the rows at hand show that it would find nothing.
+
+"Head" has nothing to do with Git here. A variable `head` is a run's database row. The types `RunHead` and `AttemptHead`
+are the API's summaries of a run without its tasks, and of an attempt without its steps.
 """
 
 from __future__ import annotations
@@ -20,18 +17,17 @@ from typing import Any
 
 from pistage.api_types.approvals import Approval
 from pistage.api_types.common import Finding
-from pistage.api_types.explanations import AttemptHead
+from pistage.api_types.explanations import AttemptHead, TaskReuse
 from pistage.api_types.runs import (
     Attempt,
     ConcurrencyGroup,
     NoticeOfRun,
-    PlannedStep,
     Run,
     RunHead,
     ShownUsage,
     StartedBy,
-    Step,
     TaskPhase,
+    TestCounts,
     WithheldWork,
 )
 from pistage.api_types.runs import Task as TaskAnswer
@@ -44,13 +40,11 @@ from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
 from pistage.core.phases import PhaseInterval
 from pistage.core.plans.captions import Caption, caption_of
-from pistage.core.plans.plan import Plan, PlanWarning, Resources, Service, Task
-from pistage.core.plans.resolved_tasks import with_runtime_values
+from pistage.core.plans.plan import Plan, PlanWarning, Resources, Task
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
 from pistage.core.plans.withheld import Withheld
 from pistage.core.reason_sentences import cause_of, sentence_of
-from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
 from pistage.core.wording import displayed
 from pistage.master.api import anonymous_fields
@@ -60,6 +54,7 @@ from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
 from pistage.master.api.views.run_deployments import add_deployment_facts
 from pistage.master.api.views.stops import load_stop_of_run
+from pistage.master.api.views.tasks import WaitExplanation, planned_steps, service_view, spec_of, step_result, task_view
 from pistage.master.planning.planner import finding_view
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import (
@@ -74,12 +69,60 @@ from pistage.master.state.queries import (
 from pistage.master.state.queries.artifact_queries import counts_of_tests
 from pistage.master.state.queries.retry_obstacles import load_retry_obstacle
 from pistage.master.state.timestamps import rfc3339
-from pistage.value import asdict
+from pistage.value import Frozen, asdict
 
 #: Takes a run id and the position of a queued task. Returns why the task has not started, and whether any known agent
 #: could ever run it.
 WhyWaiting = Callable[[str, int], tuple[str, bool]]
 _EXPLAINED_MAX = 20  # waiting tasks to explain; the `why` route explains all of them
+_NO_WAIT = WaitExplanation()
+
+
+# --- Runs ---
+
+
+async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, task_name: str | None = None) -> Run:
+    """Return a run with its tasks, attempts and steps. If `task_name` is given, include only that task."""
+    head = await run_queries.head(snapshot, run_id)
+    if head["finished_at"] is None:
+        snapshot.note_unfinished(run_id)  # saves the later queries a check for compressed history
+
+    attempts = await task_queries.attempts_by_position(snapshot, run_id)
+    steps = await task_queries.steps_by_attempt(snapshot, run_id) if attempts else {}
+    task_rows = await task_queries.tasks_to_show(snapshot, run_id, task_name)
+    waits = await _explain_waits(task_rows, why_waiting)
+    tasks = [_task_with_attempts(row, attempts.get(row["position"], []), steps, waits) for row in task_rows]
+
+    await _add_holds(snapshot, run_id, tasks)
+    details = await _load_task_details(snapshot, run_id, task_rows, task_name=task_name, has_attempts=bool(attempts))
+    for task, row in zip(tasks, task_rows, strict=True):
+        details.add_to(task, row["position"])
+    await _insert_run_titles(snapshot, tasks, head["project"])
+
+    # Notifications announce approval requests and the run's end.
+    may_have_notices = bool(details.approvals) or State(head["state"]).is_terminal
+    notices = await notices_of(snapshot, run_id) if may_have_notices else []
+    # With `task_name`, the other tasks were not loaded, so any of them might need an approval.
+    may_need_approval = task_name is not None or _may_need_approval(task_rows)
+    warnings = await warnings_of(snapshot, head) if may_need_approval else warnings_view(head)
+    if any(row["has_awaited_runs"] for row in task_rows):  # a task waits for scheduled runs of other pipelines
+        awaited_run_warnings = await add_awaited_runs(snapshot, head, tasks)
+        warnings += map(plan_warning_view, awaited_run_warnings)
+
+    body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=head["applied_index"])
+    await _add_optional_fields(snapshot, head, task_rows, body)
+    await add_deployment_facts(snapshot, head, body)  # marks a rollback, and explains waits for paused environments
+    body["critical_path"] = details.times.graph.critical_path()
+    # The caption is what is displayed about a run besides its name: its title, parameters and scheduled time.
+    fallback_caption = _former_caption(task_rows) if head["caption"] is None else None
+    caption = run_queries.caption_view(head, fallback_caption)
+    # `caption` and `git` replace the versions in the summary, which lack the fallback and the commit message.
+    return {**run_head(head), **caption, "git": git_view(head["git"], with_message=True), **body}
+
+
+async def runs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, RunHead]:
+    """Return the summaries of the given runs, by id. Runs that do not exist are omitted."""
+    return {row["id"]: run_head(row) for row in await run_queries.heads(snapshot, run_ids)}
 
 
 def run_head(row: Row) -> RunHead:
@@ -122,6 +165,27 @@ def run_head(row: Row) -> RunHead:
     }
 
 
+def group_title(group: str) -> str:
+    """Return a concurrency group's name as written in the pipeline file, without the stored project prefix."""
+    return group.partition("/")[2]
+
+
+def hide_from_visitor(run: dict[str, Any]) -> None:
+    """Remove from `run`, in place, the fields that visitors of a public project may not see.
+
+    Call this before computing the response's ETag. Otherwise a visitor could use the ETag to confirm a guess about a
+    hidden value.
+    """
+    seen = anonymous_fields.RUN(run)
+    run.clear()
+    run |= seen
+
+
+def plan_view(plan: Plan) -> Any:
+    """Convert a plan to JSON, with credentials masked."""
+    return codec.to_jsonable(Plan, plan_for_display(plan))
+
+
 def _started_by(row: Row) -> StartedBy:
     trigger: Trigger = codec.from_json(Trigger, row["started_by"])
     nominal = rfc3339(trigger.nominal)  # the time for which a schedule started the run
@@ -132,99 +196,6 @@ def _concurrency(row: Row) -> ConcurrencyGroup | None:
     if row["concurrency"] is None:
         return None
     return {"group": group_title(row["concurrency"]), "limit": row["concurrency_limit"]}
-
-
-def group_title(group: str) -> str:
-    """Return a concurrency group's name as written in the pipeline file, without the stored project prefix."""
-    return group.partition("/")[2]
-
-
-async def runs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, RunHead]:
-    """Return the summaries of the given runs, by id. Runs that do not exist are omitted."""
-    return {row["id"]: run_head(row) for row in await run_queries.heads(snapshot, run_ids)}
-
-
-async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, task_name: str | None = None) -> Run:
-    """Return a run with its tasks, attempts and steps. If `task_name` is given, include only that task."""
-    head = await run_queries.head(snapshot, run_id)
-    if head["finished_at"] is None:
-        snapshot.note_unfinished(run_id)  # saves the later queries a check for compressed history
-
-    # Here and in the helpers, a query is skipped if the rows at hand show that it is not needed.
-    attempts = await task_queries.attempts_by_position(snapshot, run_id)
-    steps = await task_queries.steps_by_attempt(snapshot, run_id) if attempts else {}
-    task_rows = await task_queries.tasks_to_show(snapshot, run_id, task_name)
-    queued = [row for row in task_rows if row["state"] == State.QUEUED]
-    waiting = await _waiting_reasons(queued[:_EXPLAINED_MAX], why_waiting)
-    tasks = [_task(row, attempts.get(row["position"], []), steps, waiting) for row in task_rows]
-
-    await _add_holds(snapshot, run_id, tasks)
-    approvals, times = await _add_task_details(
-        snapshot, run_id, tasks, task_rows, task_name=task_name, has_attempts=bool(attempts)
-    )
-    await _insert_run_titles(snapshot, tasks, head["project"])
-
-    may_have_notices = bool(approvals) or State(head["state"]).is_terminal  # they announce approvals and the run's end
-    notices = await notices_of(snapshot, run_id) if may_have_notices else []
-    # `warnings_view` has the stored warnings, and `warnings_of` adds a query for unknown approvers. Only a late task
-    # can have `approve`. With `task_name`, the other tasks were not loaded, so any of them might.
-    may_need_approval = task_name is not None or _has_late_tasks(task_rows)
-    warnings = await warnings_of(snapshot, head) if may_need_approval else warnings_view(head)
-    if any(row["has_awaited_runs"] for row in task_rows):
-        awaited_run_warnings = await add_awaited_runs(snapshot, head, tasks)
-        warnings += map(plan_warning_view, awaited_run_warnings)
-    body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=head["applied_index"])
-    await _add_optional_fields(snapshot, head, task_rows, body)
-    await add_deployment_facts(snapshot, head, body)  # marks a rollback, and explains waits for paused environments
-    body["critical_path"] = times.graph.critical_path()
-    fallback_caption = _former_caption(task_rows) if head["caption"] is None else None
-    caption = run_queries.caption_view(head, fallback_caption)
-    # `caption` and `git` replace the versions in the summary, which lack the fallback and the commit message.
-    return {**run_head(head), **caption, "git": git_view(head["git"], with_message=True), **body}
-
-
-async def _add_task_details(
-    snapshot: Snapshot,
-    run_id: str,
-    tasks: Sequence[TaskAnswer],
-    task_rows: Sequence[Row],
-    *,
-    task_name: str | None,
-    has_attempts: bool,
-) -> tuple[dict[int, Approval], phase_queries.RunTimes]:
-    """Add to each task, in place, its phases, reuse, approval, background steps and test counts.
-
-    Return the run's approvals by task position, and its times, which the view of the run needs too.
-    """
-    in_background = await background_steps(snapshot, run_id) if has_attempts else {}
-    tests = await counts_of_tests(snapshot, run_id) if has_attempts else {}
-    approvals = await approvals_of(snapshot, run_id) if _has_late_tasks(task_rows) else {}
-    has_reuse = any(row["reuse_state"] for row in task_rows)
-    reuses = await reuse_queries.of_run(snapshot, run_id) if has_reuse else {}
-    if any(row["finished_at"] for row in task_rows):
-        times = await phase_queries.load_times(snapshot, run_id, task_name)
-    else:
-        times = phase_queries.RunTimes(())  # no task has finished, so there are no times
-    for task, row in zip(tasks, task_rows, strict=True):
-        task["phases"] = [_phase(one) for one in times.phases_of(task["name"])]
-        task["reuse"] = reuses.get(row["position"])
-        task["approval"] = approvals.get(row["position"])
-        # If nobody can approve the task (a "shortage" of approvers), the reason also gives the remedy.
-        task["reason"] = approval_queries.with_shortage(task["reason"], task["approval"])
-        task["background_steps"] = in_background.get(row["position"], [])
-        task["tests"] = tests.get(task["name"])
-    return approvals, times
-
-
-def _has_late_tasks(task_rows: Sequence[Row]) -> bool:
-    return any(row["is_late"] for row in task_rows)
-
-
-async def _insert_run_titles(snapshot: Snapshot, tasks: Sequence[TaskAnswer], project: str) -> None:
-    """Replace the run ids in each task's reason for waiting with titles such as "CI#12", in place."""
-    replace_ids_with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), project)
-    for task in tasks:
-        task["waiting"] = replace_ids_with_titles(task["waiting"])
 
 
 async def _add_optional_fields(snapshot: Snapshot, head: Row, task_rows: list[Row], body: Run) -> None:
@@ -248,6 +219,26 @@ async def _add_optional_fields(snapshot: Snapshot, head: Row, task_rows: list[Ro
         body["retry_obstacle"] = obstacle
 
 
+def _withheld_view(head: Row) -> list[WithheldWork]:
+    stored: tuple[Withheld, ...] = codec.from_json(tuple[Withheld, ...], head["withheld"])
+    return [{"task": one.task, "need": one.need, "name": one.name, "is_whole": one.is_whole} for one in stored]
+
+
+def _former_caption(tasks: Sequence[Row]) -> Caption | None:
+    """Build a caption, with only the parameters, for a run that an older version of Pistage created.
+
+    Older versions stored the parameters only inside the steps of the run's `tasks`. Run lists do not load tasks, so
+    they cannot use this function.
+    """
+    # Only the first task is read, if there is one. `has_origins` keeps the record of where each parameter came from.
+    specs = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
+    parameters = {name: value for name, value in supplied_parameters(specs).items() if isinstance(value, str)}
+    return caption_of(title="", parameters=parameters)
+
+
+# --- Warnings, approvals and notifications ---
+
+
 async def warnings_of(snapshot: Snapshot, head: Row) -> list[Finding]:
     """Return the stored warnings of a run, and warnings about the unknown approvers of its pending tasks."""
     named = [] if State(head["state"]).is_terminal else await approval_queries.named_approvers(snapshot, head["id"])
@@ -266,47 +257,8 @@ def errors_view(head: Row) -> list[Finding]:
     return [finding_view(DefinitionFinding(severity="error", **asdict(one))) for one in stored]
 
 
-def _withheld_view(head: Row) -> list[WithheldWork]:
-    stored: tuple[Withheld, ...] = codec.from_json(tuple[Withheld, ...], head["withheld"])
-    return [{"task": one.task, "need": one.need, "name": one.name, "is_whole": one.is_whole} for one in stored]
-
-
 def plan_warning_view(warning: PlanWarning) -> Finding:
     return finding_view(DefinitionFinding(severity="warning", **asdict(warning)))
-
-
-def _former_caption(tasks: Sequence[Row]) -> Caption | None:
-    """Build a caption, with only the parameters, for a run that an older version of Pistage created.
-
-    Older versions stored the parameters only inside the steps of the run's `tasks`. Run lists do not load tasks, so
-    they cannot use this function.
-    """
-    # Only the first task is read, if there is one. `has_origins` keeps the record of where each parameter came from.
-    specs = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
-    parameters = {name: value for name, value in supplied_parameters(specs).items() if isinstance(value, str)}
-    return caption_of(title="", parameters=parameters)
-
-
-async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer]) -> None:
-    """Add the pauses for debugging, in place. An attempt gets all of its pauses, and a task only its current ones."""
-    # A task that a retry has kept from an earlier run (`kept_from`) may have been paused in that run.
-    may_have_any = any(task["hold_s"] or task["kept_from"] for task in tasks)
-    holds = await hold_queries.holds_by_attempt(snapshot, run_id) if may_have_any else {}
-    for task in tasks:
-        for attempt in task["attempts"]:
-            attempt["holds"] = holds.get(attempt["id"], [])
-        task["holds"] = hold_queries.held_now(task["attempts"][-1]["holds"]) if task["attempts"] else []
-
-
-def hide_from_visitor(run: dict[str, Any]) -> None:
-    """Remove from `run`, in place, the fields that visitors of a public project may not see.
-
-    Call this before computing the response's ETag. Otherwise a visitor could use the ETag to confirm a guess about a
-    hidden value.
-    """
-    seen = anonymous_fields.RUN(run)
-    run.clear()
-    run |= seen
 
 
 async def approvals_of(snapshot: Snapshot, run_id: str) -> dict[int, Approval]:
@@ -351,67 +303,79 @@ async def notices_of(snapshot: Snapshot, run_id: str) -> list[NoticeOfRun]:
     return found
 
 
-async def _waiting_reasons(rows: list[Row], why_waiting: WhyWaiting) -> dict[int, tuple[str, bool]]:
-    """Return the result of `why_waiting` for each task, by position.
+# --- Tasks ---
+
+
+async def _explain_waits(task_rows: Sequence[Row], why_waiting: WhyWaiting) -> dict[int, WaitExplanation]:
+    """Explain why the first few queued tasks have not started, by position.
 
     Checking all agents for a task is slow, so this yields to the event loop between tasks.
     """
-    found: dict[int, tuple[str, bool]] = {}
-    for index, row in enumerate(rows):
+    queued = [row for row in task_rows if row["state"] == State.QUEUED]
+    waits: dict[int, WaitExplanation] = {}
+    for index, row in enumerate(queued[:_EXPLAINED_MAX]):
         if index > 0:
             await asyncio.sleep(0)
-        found[row["position"]] = why_waiting(row["run_id"], row["position"])
-    return found
+        waits[row["position"]] = WaitExplanation(*why_waiting(row["run_id"], row["position"]))
+    return waits
 
 
-def _task(
-    row: Row, attempts: list[Row], steps: dict[str, dict[str, Row]], waits: Mapping[int, tuple[str, bool]]
+def _task_with_attempts(
+    row: Row, attempt_rows: list[Row], steps: dict[str, dict[str, Row]], waits: Mapping[int, WaitExplanation]
 ) -> TaskAnswer:
-    """Convert a task to its API form.
+    """Convert a task to its API form. `steps` has the step rows by attempt id and then by step id."""
+    spec = spec_of(row)
+    attempts = [_attempt(attempt, spec, steps.get(attempt["id"], {})) for attempt in attempt_rows]
+    return task_view(row, spec, attempts, waits.get(row["position"], _NO_WAIT))
 
-    `steps` has the step rows by attempt id and then by step id. `waits` is the result of `_waiting_reasons`. A task
-    that is not in it has no reason for waiting, and is shown as "placeable": some known agent could run it.
-    """
-    spec = with_runtime_values(codec.from_json(Task, row["spec"]), json.loads(row["late"] or "[]"))
-    waiting, is_placeable = waits.get(row["position"], ("", True))
-    # A task that has been expanded into jobs is stored as pending while they run.
-    state = State.RUNNING if row["is_split"] and row["state"] == State.PENDING else row["state"]
-    if row["unplaced_at"] is not None:  # it was assigned, but still waits for capacity on its agent
-        state = State.QUEUED
-        waiting = sentence_of(row["reason"])
-    elif waiting and Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
-        # The task's retry is delayed until the Git provider is available. Show that before any other reason.
-        waiting = f"{sentence_of(row['reason'])}; {waiting}"
-    values_of_call = spec.call.values if spec.call else ""  # for an item of a call, its matrix values as JSON
-    return {
-        "name": row["name"],
-        "state": state,
-        "reason": sentence_of(row["reason"]),
-        "cause": cause_of(row["reason"]),
-        "waiting": waiting,
-        "is_placeable": is_placeable,
-        "needs": json.loads(row["needs"]),
-        "kept_from": row["kept_from"],
-        "cancel_reason": row["cancel_reason"] and sentence_of(row["cancel_reason"]),
-        "cleanup_until": rfc3339(_cleanup_until(row, spec)),
-        "queue_timeout_s": None if row["queue_timeout_ms"] is None else row["queue_timeout_ms"] / 1000,
-        "on_partition": spec.on_partition,
-        "retry_limits": {str(failure): count for failure, count in spec.retry.limits.items()},
-        "hold_s": spec.hold_s,
-        "started_at": rfc3339(row["started_at"]),
-        "finished_at": rfc3339(row["finished_at"]),
-        "attempts": [_attempt(attempt, spec, steps.get(attempt["id"], {})) for attempt in attempts],
-        "steps": _planned_steps(spec),
-        "outputs": json.loads(row["outputs"] or "{}"),
-        "has_more_outputs": bool(row["has_more_outputs"]),
-        "leg_of": row["leg_of"],
-        "called_by": row["called_by"],
-        "call": spec.call.pipeline if spec.call else None,
-        "matrix": json.loads(row["matrix"] or values_of_call or "{}"),
-        "may_fail": bool(row["may_fail"]),
-        "awaited_runs": [],
-        "awaited_runs_left_out": 0,
-    }
+
+async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer]) -> None:
+    """Add the pauses for debugging, in place. An attempt gets all of its pauses, and a task only its current ones."""
+    # A task that a retry has kept from an earlier run (`kept_from`) may have been paused in that run.
+    may_have_any = any(task["hold_s"] or task["kept_from"] for task in tasks)
+    holds = await hold_queries.holds_by_attempt(snapshot, run_id) if may_have_any else {}
+    for task in tasks:
+        for attempt in task["attempts"]:
+            attempt["holds"] = holds.get(attempt["id"], [])
+        task["holds"] = hold_queries.held_now(task["attempts"][-1]["holds"]) if task["attempts"] else []
+
+
+class _TaskDetails(Frozen):
+    """The facts about a run's tasks that come from other tables. The keys are the tasks' positions or names."""
+
+    background_steps: Mapping[int, list[str]]
+    test_counts: Mapping[str, TestCounts]
+    approvals: Mapping[int, Approval]
+    reuses: Mapping[int, TaskReuse]
+    times: phase_queries.RunTimes
+
+    def add_to(self, task: TaskAnswer, position: int) -> None:
+        task["phases"] = [_phase(interval) for interval in self.times.phases_of(task["name"])]
+        task["reuse"] = self.reuses.get(position)
+        task["approval"] = self.approvals.get(position)
+        # If nobody can approve the task (a "shortage" of approvers), the reason also gives the remedy.
+        task["reason"] = approval_queries.with_shortage(task["reason"], task["approval"])
+        task["background_steps"] = self.background_steps.get(position, [])
+        task["tests"] = self.test_counts.get(task["name"])
+
+
+async def _load_task_details(
+    snapshot: Snapshot, run_id: str, task_rows: Sequence[Row], *, task_name: str | None, has_attempts: bool
+) -> _TaskDetails:
+    has_reuse = any(row["reuse_state"] for row in task_rows)
+    has_times = any(row["finished_at"] for row in task_rows)
+    return _TaskDetails(
+        background_steps=await background_steps(snapshot, run_id) if has_attempts else {},
+        test_counts=await counts_of_tests(snapshot, run_id) if has_attempts else {},
+        approvals=await approvals_of(snapshot, run_id) if _may_need_approval(task_rows) else {},
+        reuses=await reuse_queries.of_run(snapshot, run_id) if has_reuse else {},
+        times=await phase_queries.load_times(snapshot, run_id, task_name) if has_times else phase_queries.RunTimes(()),
+    )
+
+
+def _may_need_approval(task_rows: Sequence[Row]) -> bool:
+    """Return whether a task `is_late`: a part of it, such as an approval, is decided only during the run."""
+    return any(row["is_late"] for row in task_rows)
 
 
 def _phase(interval: PhaseInterval) -> TaskPhase:
@@ -419,61 +383,14 @@ def _phase(interval: PhaseInterval) -> TaskPhase:
     return {**shown, "step": interval.step} if interval.step else shown
 
 
-def _cleanup_until(row: Row, spec: Task) -> int | None:
-    """Return the deadline by which a cancelled task must finish cleaning up.
-
-    Return None if the task has already finished or has nothing to clean up.
-    """
-    # Two kinds of tasks have a deadline. A task with `when: always` gets one when its run is cancelled. It is not
-    # cancelled itself, and all of it is cleanup. A cancelled task gets one too, which matters if it has cleanup steps.
-    is_cancelled = row["cancel_reason"] is not None
-    is_cleaning = spec.body.cleans_up if is_cancelled else True
-    is_finished = State(row["state"]).is_terminal
-    return row["cleanup_until"] if is_cleaning and not is_finished else None
+async def _insert_run_titles(snapshot: Snapshot, tasks: Sequence[TaskAnswer], project: str) -> None:
+    """Replace the run ids in each task's reason for waiting with titles such as "CI#12", in place."""
+    replace_ids_with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), project)
+    for task in tasks:
+        task["waiting"] = replace_ids_with_titles(task["waiting"])
 
 
-def _planned_steps(spec: Task) -> list[PlannedStep]:
-    images = {context.id: context.image for context in spec.contexts}
-    return [
-        {"id": step.id, "name": step.name, "image": images[step.context], "action": step.action}
-        for step in spec.steps()
-    ]
-
-
-def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> Attempt:
-    usage = usage_by_step(spec, steps, row["state"])
-    failed = first_failed_step_of(spec, row, steps) if row["failure"] else None
-    images = json.loads(row["images"] or "{}")  # image name -> [digest, whether the jobs of the matrix share it]
-    return {
-        "id": row["id"],
-        "failed_step": failed.id if failed else None,
-        **attempt_head(row),
-        "runtime": row["runtime"],
-        "images": [{"name": name, "digest": digest or None} for name, (digest, _is_shared) in images.items()],
-        "fence": row["fence"],
-        "assigned_at": rfc3339(row["assigned_at"]),
-        "steps": [
-            {**planned, **_step(steps.get(planned["id"]), row["state"]), "usage": usage.get(planned["id"])}
-            for planned in _planned_steps(spec)
-        ],
-        "services": [_service(one, service_step(at), steps, row) for at, one in enumerate(spec.services)],
-        "holds": [],
-    }
-
-
-def _service(service: Service, step_id: str, steps: Mapping[str, Row], attempt: Row) -> Step:
-    """Describe a task's service container for the API, in the same form as a step.
-
-    Agents report a service only when it ends. Its start time, and its state until then, are therefore taken from the
-    attempt.
-    """
-    shown: Step = {"id": step_id, "name": service.name, "image": service.image, "action": None, "usage": None}
-    shown |= _step(steps.get(step_id), attempt["state"])
-    if step_id not in steps and attempt["state"] in {State.RUNNING, State.LOST}:
-        shown |= {"state": attempt["state"], "finished_at": rfc3339(attempt["finished_at"])}
-    if shown["state"] != State.SKIPPED:
-        shown["started_at"] = rfc3339(attempt["started_at"])
-    return shown
+# --- Attempts ---
 
 
 def attempt_head(row: Row) -> AttemptHead:
@@ -491,49 +408,6 @@ def attempt_head(row: Row) -> AttemptHead:
         "started_at": rfc3339(row["started_at"]),
         "finished_at": rfc3339(row["finished_at"]),
     }
-
-
-def _step(row: Row | None, attempt_state: str) -> Step:
-    """Return the result of a step in its API form. `row` is None if the agent has not reported the step."""
-    if row is None:
-        state = State.SKIPPED if State(attempt_state).is_terminal else State.PENDING
-        return {
-            "state": state,
-            "failure": None,
-            "exit_code": None,
-            "reason": "",
-            "container": "",
-            "note": None,
-            "started_at": None,
-            "finished_at": None,
-            "stdout_bytes": 0,
-            "stderr_bytes": 0,
-            "stdout_missing": 0,
-            "stderr_missing": 0,
-            "stdout_sha256": None,
-            "stderr_sha256": None,
-        }
-    return {
-        "state": row["state"],
-        "failure": row["failure"],
-        "exit_code": row["exit_code"],
-        "reason": displayed(row["reason"]),
-        "container": row["container"],
-        "note": row["note"],
-        "stdout_bytes": row["stdout_bytes"],
-        "stderr_bytes": row["stderr_bytes"],
-        "stdout_missing": row["stdout_missing"],
-        "stderr_missing": row["stderr_missing"],
-        "stdout_sha256": row["stdout_sha256"],
-        "stderr_sha256": row["stderr_sha256"],
-        "started_at": rfc3339(row["started_at"]),
-        "finished_at": rfc3339(row["finished_at"]),
-    }
-
-
-def plan_view(plan: Plan) -> Any:
-    """Convert a plan to JSON, with credentials masked."""
-    return codec.to_jsonable(Plan, plan_for_display(plan))
 
 
 def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> dict[str, ShownUsage]:
@@ -563,6 +437,27 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
             "hint": usage_hint(loads[step_id], resources, peak_loads[resources] if all_steps_ran else None),
         }
         for step_id, resources in reserved.items()
+    }
+
+
+def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> Attempt:
+    usage = usage_by_step(spec, steps, row["state"])
+    failed = first_failed_step_of(spec, row, steps) if row["failure"] else None
+    images = json.loads(row["images"] or "{}")  # image name -> [digest, whether the jobs of the matrix share it]
+    return {
+        "id": row["id"],
+        "failed_step": failed.id if failed else None,
+        **attempt_head(row),
+        "runtime": row["runtime"],
+        "images": [{"name": name, "digest": digest or None} for name, (digest, _is_shared) in images.items()],
+        "fence": row["fence"],
+        "assigned_at": rfc3339(row["assigned_at"]),
+        "steps": [
+            {**planned, **step_result(steps.get(planned["id"]), row["state"]), "usage": usage.get(planned["id"])}
+            for planned in planned_steps(spec)
+        ],
+        "services": [service_view(one, service_step(at), steps, row) for at, one in enumerate(spec.services)],
+        "holds": [],
     }
 
 

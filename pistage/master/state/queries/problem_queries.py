@@ -1,21 +1,19 @@
 """The problems of a run, from which every view takes its failed tasks, failed tests, annotations and contradictions.
 
-The column `test_report.summary` is JSON. Its lists `failures` (failed tests) and `annotations.items` may be truncated,
-while `tests.failed` and `annotations.count` have the full numbers. A contradiction is a report that does not fit the
-success of its task.
+They come from the test report of each task's latest attempt. Its column `summary` is JSON with these fields:
 
-In the SQL, a unary `+` only keeps SQLite from using an index on that column, and `leg_of` is the matrix of a job.
-`task.may_fail` is NULL unless the task or its call may fail. `{OF_LATEST_ATTEMPTS}` includes the keyword FROM, and
-`{SPEC}` is a task's plan. `@reads_details` lets a query also read a run whose history was compacted.
+- `failures` lists the failed tests. It may be truncated, while `tests.failed` has the full number.
+- `annotations.items` lists the annotations. It may be truncated too, while `annotations.count` has the full number.
+- `contradictions` says how the report does not fit the success of its task.
+
+`@reads_details` lets a query also read a run whose history was compacted.
 """
 
 from __future__ import annotations
 
 import json
-import re
-from collections import Counter
 from sqlite3 import Row
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from pistage.api_types.problems import FailedTask, Problem, RunProblems
 from pistage.core import codec, limits
@@ -25,96 +23,18 @@ from pistage.core.plans.plan import Task
 from pistage.core.reason_sentences import sentence_of
 from pistage.core.reports.contradictions import Contradiction, contradiction_text
 from pistage.core.reports.failure_summary import NAMES_MAX
-from pistage.core.reports.junit import MESSAGE_CHARS_MAX
-from pistage.core.repositories.file_links import file_url
-from pistage.core.repositories.settings import ForgeKind
-from pistage.core.values.text import truncate_end
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.call_queries import HAS_OWN_STATE
 from pistage.master.state.queries.history_queries import reads_details
+from pistage.master.state.queries.problem_items import (
+    IdentifiedProblem,
+    mark_shared_tests,
+    problem_in,
+    without_repeating_annotations,
+)
 from pistage.value import Frozen
 
 _TASKS_MAX: Final = 20
-_NOT_A_TEST: Final = ""  # the `test_id` of a contradiction
-# The id of the latest attempt of `task`. `ORIGINAL_TASK` is the pair (run id, position) of the task that really ran.
-# That is a task of an earlier run if a retry carried its result over, or if the result was reused.
-_LATEST_ATTEMPT: Final = f"""
-(SELECT id FROM attempt WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1)
-"""
-#: A FROM clause that joins each task with the test report of its latest attempt.
-OF_LATEST_ATTEMPTS: Final = f"""
-FROM task CROSS JOIN test_report ON (test_report.run_id, test_report.position) = {ORIGINAL_TASK}
-AND test_report.attempt_id = {_LATEST_ATTEMPT}
-"""
-#: SQL condition that chooses tasks. `_chosen` builds its parameters:
-#: - ?1 is the run's id.
-#: - ?2 is the name of one task, or NULL for all tasks.
-#: - If ?3 is true, only the tasks that made the run fail are chosen. These are failed or lost, and have no `may_fail`.
-#:   AND binds more tightly than OR, so `NOT ?3` waives both conditions.
-_CHOSEN: Final = """
-task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
-AND (NOT ?3 OR +task.state IN ('failed', 'lost') AND NOT COALESCE(task.may_fail, 0))
-"""
-_ANNOTATIONS: Final = f"SELECT TOTAL(json_extract(summary, '$.annotations.count')) {OF_LATEST_ATTEMPTS} WHERE {_CHOSEN}"
-# Identifies the failed test `item` as a JSON pair, such as ["test_login", "tests/test_auth.py"]. If the report names no
-# file, the task's matrix or else the task takes its place: only the jobs of one matrix are known to share their tests.
-_TEST: Final = """json_array(json_extract(item.value, '$.name'),
-  COALESCE(NULLIF(json_extract(item.value, '$.file'), ''), task.leg_of, task.position))"""
-# Counts the failed tests, so that a test that fails in several tasks counts once. It adds up two parts:
-#
-# - The listed failures. Tests of one task may share a name, so each name is counted per task, and the highest count is
-#   used. A name that fails twice in one task and once in another counts as two tests.
-# - The failures that did not fit into a summary's list. Their names are unknown, so all of them count.
-_DISTINCT_TESTS: Final = f"""
-SELECT TOTAL(count) FROM (
-  SELECT MAX(count) AS count FROM (
-    SELECT {_TEST} AS test, COUNT(*) AS count {OF_LATEST_ATTEMPTS}
-    CROSS JOIN json_each(summary, '$.failures') AS item
-    WHERE {_CHOSEN} GROUP BY task.position, test
-  ) GROUP BY test
-  UNION ALL
-  SELECT json_extract(summary, '$.tests.failed') - COALESCE(json_array_length(summary, '$.failures'), 0)
-  {OF_LATEST_ATTEMPTS} WHERE {_CHOSEN}
-)
-"""
-# Selects the most important failed tests and annotations, one per row. `list` iterates over the JSON paths of the two
-# lists, and `item` over the entries of each. A failed test has no severity, and so sorts as an error.
-_FIRST: Final = f"""
-SELECT task.name AS task, item.value AS item, {_TEST} AS test {OF_LATEST_ATTEMPTS}
-CROSS JOIN json_each('["$.failures", "$.annotations.items"]') AS list
-CROSS JOIN json_each(summary, list.value) AS item WHERE {_CHOSEN}
-ORDER BY CASE json_extract(item.value, '$.severity') WHEN 'notice' THEN 2 WHEN 'warning' THEN 1 ELSE 0 END,
-  task.state != 'failed', task.position, list.key, item.key
-LIMIT {limits.RUN_PROBLEMS_MAX}
-"""
-_CONTRADICTIONS: Final = f"""
-SELECT task.name, item.key, item.value {OF_LATEST_ATTEMPTS} CROSS JOIN json_each(summary, '$.contradictions') AS item
-WHERE {_CHOSEN} ORDER BY task.position, item.key LIMIT {limits.RUN_PROBLEMS_MAX}
-"""
-# The failed tasks, those with `may_fail` last. Two kinds are left out, because their parts are listed instead:
-# a call that only repeats the failure of one of its tasks (`HAS_OWN_STATE`), and a matrix with a failed job.
-_FAILED_TASKS: Final = f"""
-SELECT name, position, reason, may_fail FROM task WHERE {_CHOSEN} AND +state IN ('failed', 'lost') AND {HAS_OWN_STATE}
-AND position NOT IN (SELECT leg_of FROM task WHERE run_id = ?1 AND leg_of IS NOT NULL AND +state IN ('failed', 'lost'))
-ORDER BY may_fail IS NOT NULL, position
-"""
-# Selects a task's latest attempt. `has_errors` is true if its report has a failed test, or an error as its first
-# annotation.
-_FAILED_ATTEMPT: Final = f"""
-SELECT last.id, last.number, last.failure, last.exit_code, {SPEC} AS spec, (
-  SELECT json_extract(summary, '$.tests.failed') OR json_extract(summary, '$.annotations.items[0].severity') = 'error'
-  FROM test_report WHERE test_report.attempt_id = last.id) AS has_errors
-FROM task JOIN attempt AS last ON last.id = {_LATEST_ATTEMPT} WHERE task.run_id = ? AND task.position = ?
-"""
-_STEPS: Final = "SELECT id, state, failure, exit_code, finished_at FROM step WHERE attempt_id = ?"
-_COMMIT: Final = """
-SELECT json_extract(forge.spec, '$.kind') AS kind, json_extract(run.plan, '$.git.url') AS url, run.git_commit
-FROM run JOIN repository ON repository.id = run.repository_id
-JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge)
-WHERE run.id = ? AND json_valid(run.plan)
-"""
-_VAGUE: Final = frozenset({"", "Failed"})  # the messages of Jest's and Go's reports
-_FRAMES: Final = re.compile(r"\n[ \t]+at ")  # starts a line of a stack trace, such as "    at main (app.js:3)"
 
 
 class FailureCounts(Frozen):
@@ -126,40 +46,23 @@ class FailureCounts(Frozen):
     task_names: tuple[str, ...]
 
 
-class _Found(NamedTuple):
-    """A problem with the identity of its test (see `_TEST`), which matters only if the problem is a failed test."""
-
-    problem: Problem
-    test_id: str
-
-
-def _chosen(run_id: str, task: str | None = None, *, only_failing: bool = False) -> tuple[str, str | None, bool]:
-    """Return the parameters of a query that contains `_CHOSEN`."""
-    return run_id, task, only_failing
-
-
 @reads_details
 async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None) -> RunProblems:
     """Return the problems in the latest attempt of each task, or of `task`. `omitted` counts those that did not fit.
 
     Contradictions come first, then errors, warnings and notices. Within a severity, failed tasks come first.
     """
-    chosen = _chosen(run_id, task)
-    rows = await snapshot.rows(_FIRST, chosen)
-    commit = await snapshot.row(_COMMIT, (run_id,)) if rows else None
-    found = [_Found(one, test_id=_NOT_A_TEST) for one in await contradictions(snapshot, run_id, task)]
-    found += [_Found(_problem(row["task"], json.loads(row["item"]), commit), row["test"]) for row in rows]
-    found = _without_repeating_annotations(found)
-    _mark_shared_tests(found)
-    items = [one.problem for one in found]
+    scope = _Scope(run_id, task)
+    rows = await snapshot.rows(_TOP_PROBLEMS, scope)
+    items = await _listed_problems(snapshot, scope, rows)
 
     # A test that fails in several tasks counts once, both in the total and among the listed problems.
-    test_count = int(await snapshot.value(_DISTINCT_TESTS, chosen))
+    test_count = int(await snapshot.value(_COUNT_FAILED_TESTS, scope))
     shared_test_count = sum("same_as" in one for one in items)
     # Count `rows`, not `items`: the totals include no contradictions, and a dropped duplicate is not an omission.
     listed_count = len(rows) - shared_test_count
-    failed = await snapshot.rows(_FAILED_TASKS, chosen)
-    annotation_count = int(await snapshot.value(_ANNOTATIONS, chosen))
+    failed = await snapshot.rows(_FAILED_TASKS, scope)
+    annotation_count = int(await snapshot.value(_COUNT_ANNOTATIONS, scope))
     return {
         "items": items,
         "omitted": max(0, test_count + annotation_count - listed_count),
@@ -172,10 +75,10 @@ async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None)
 @reads_details
 async def failure_counts(snapshot: Snapshot, run_id: str) -> FailureCounts:
     """Count the problems of the tasks without `may_fail` that have failed."""
-    chosen = _chosen(run_id, only_failing=True)
-    tasks = await snapshot.rows(_FAILED_TASKS, chosen)
-    tests = int(await snapshot.value(_DISTINCT_TESTS, chosen)) if tasks else 0
-    rows = await snapshot.rows(_FIRST, chosen) if tests else []
+    scope = _Scope(run_id, only_failing=True)
+    tasks = await snapshot.rows(_FAILED_TASKS, scope)
+    tests = int(await snapshot.value(_COUNT_FAILED_TESTS, scope)) if tasks else 0
+    rows = await snapshot.rows(_TOP_PROBLEMS, scope) if tests else []
     names = [json.loads(row["item"]).get("name") for row in rows]  # an annotation has no name
     distinct_names = tuple(dict.fromkeys(str(name) for name in names if name))
     return FailureCounts(
@@ -191,41 +94,31 @@ async def contradictions(snapshot: Snapshot, run_id: str, task: str | None = Non
     """Return a warning for each report that contradicts the success of its task."""
     problems: list[Problem] = []
     # A summary's `contradictions` maps the code of each contradiction to its details, which arrive as JSON text.
-    for name, code, text in await snapshot.rows(_CONTRADICTIONS, _chosen(run_id, task)):
+    for name, code, text in await snapshot.rows(_CONTRADICTIONS, _Scope(run_id, task)):
         found = codec.from_json_or_none(Contradiction, text)
         if found:
-            problem = _problem(name, {"severity": "warning", "message": contradiction_text(code, found)}, commit=None)
+            problem = problem_in(name, {"severity": "warning", "message": contradiction_text(code, found)}, commit=None)
             problems.append(problem | {"code": code})
     return problems
 
 
-def _without_repeating_annotations(found: list[_Found]) -> list[_Found]:
-    """Drop each error annotation that has the same task, file and line as a failed test. Vitest reports both."""
-    test_places = {(one["task"], one["file"], one["line"]) for one, _ in found if one["test"] and one["line"]}
+class _Scope(NamedTuple):
+    """The tasks that a query covers. The fields are the parameters ?1, ?2 and ?3 of `_IS_IN_SCOPE`."""
 
-    def repeats_a_test(problem: Problem) -> bool:
-        is_error_annotation = not problem["test"] and problem["severity"] == "error"
-        return is_error_annotation and (problem["task"], problem["file"], problem["line"]) in test_places
-
-    return [one for one in found if not repeats_a_test(one.problem)]
+    run_id: str
+    task: str | None = None  # the name of one task, or None for all
+    only_failing: bool = False  # only the tasks that made the run fail: failed or lost, and without `may_fail`
 
 
-def _mark_shared_tests(found: list[_Found]) -> None:
-    """Mark each failed test that is already listed for another task: set `same_as` to the index of that problem.
-
-    For example, if `test_login` fails in the tasks `linux` and `macos`, the second problem points to the first. One
-    task can have several tests with the same name and file. Its second such test then points to the other task's
-    second, and so on.
-    """
-    occurrences = Counter[object]()  # by task and test
-    first = dict[object, int]()  # the index of the first problem, by test and occurrence
-    for at, (problem, test_id) in enumerate(found):
-        occurrences[problem["task"], test_id] += 1
-        if problem["test"]:
-            occurrence = occurrences[problem["task"], test_id]
-            first_at = first.setdefault((test_id, occurrence), at)
-            if first_at != at:
-                problem["same_as"] = first_at
+async def _listed_problems(snapshot: Snapshot, scope: _Scope, rows: list[Row]) -> list[Problem]:
+    """Return the contradictions in `scope`, followed by the problems in `rows`, which come from `_TOP_PROBLEMS`."""
+    commit = await snapshot.row(_COMMIT, (scope.run_id,)) if rows else None
+    found = [IdentifiedProblem(problem) for problem in await contradictions(snapshot, scope.run_id, scope.task)]
+    for row in rows:
+        found.append(IdentifiedProblem(problem_in(row["task"], json.loads(row["item"]), commit), row["test"]))
+    found = without_repeating_annotations(found)
+    mark_shared_tests(found)
+    return [problem for problem, _ in found]
 
 
 @reads_details
@@ -248,28 +141,90 @@ async def _failed_task(snapshot: Snapshot, run_id: str, row: Row) -> FailedTask:
     }
 
 
-def _problem(task: str, item: dict[str, Any], commit: Row | None) -> Problem:
-    file = item.get("file") or None
-    line = item.get("line")
-    url = None
-    if file and commit is not None:
-        url = file_url(ForgeKind(commit["kind"]), commit["url"] or "", commit["git_commit"], file, line)
-    return {
-        "task": task,
-        "step": item.get("step"),
-        "severity": item["severity"] if item.get("severity") in {"warning", "notice"} else "error",
-        "message": _message_of(item),
-        "title": item.get("title", ""),
-        "file": file,
-        "line": line,
-        "test": item.get("name"),
-        "url": url,
-    }
+# --- Parts of the queries. A unary `+` only keeps SQLite from using an index on that column ---
+
+# The id of the latest attempt of `task`. `ORIGINAL_TASK` is the pair (run id, position) of the task that really ran.
+# That is a task of an earlier run if a retry carried its result over, or if the result was reused.
+_LATEST_ATTEMPT: Final = f"""
+(SELECT id FROM attempt WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1)
+"""
+#: A FROM clause that joins each task with the test report of its latest attempt.
+OF_LATEST_ATTEMPTS: Final = f"""
+FROM task CROSS JOIN test_report ON (test_report.run_id, test_report.position) = {ORIGINAL_TASK}
+AND test_report.attempt_id = {_LATEST_ATTEMPT}
+"""
+# Whether `task` is in the `_Scope` of a query. AND binds more tightly than OR, so `NOT ?3` waives both conditions.
+_IS_IN_SCOPE: Final = """
+task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
+AND (NOT ?3 OR +task.state IN ('failed', 'lost') AND NOT COALESCE(task.may_fail, 0))
+"""
+# Identifies the failed test `item` as a JSON pair, such as ["test_login", "tests/test_auth.py"]. If the report names no
+# file, the task's matrix or else the task takes its place: only the jobs of one matrix are known to share their tests.
+_TEST_ID: Final = """json_array(json_extract(item.value, '$.name'),
+  COALESCE(NULLIF(json_extract(item.value, '$.file'), ''), task.leg_of, task.position))"""
 
 
-def _message_of(item: dict[str, Any]) -> str:
-    """Return the message, or for a failed test without a useful one, its output up to the stack trace."""
-    message: str = item.get("message", "")
-    if message in _VAGUE and item.get("text"):
-        return truncate_end(_FRAMES.split(item["text"], maxsplit=1)[0], MESSAGE_CHARS_MAX)
-    return message
+# --- Queries for the contents of reports ---
+
+# Selects the most important failed tests and annotations, one per row. `list` iterates over the JSON paths of the two
+# lists, and `item` over the entries of each. A failed test has no severity, and so sorts as an error.
+_TOP_PROBLEMS: Final = f"""
+SELECT task.name AS task, item.value AS item, {_TEST_ID} AS test {OF_LATEST_ATTEMPTS}
+CROSS JOIN json_each('["$.failures", "$.annotations.items"]') AS list
+CROSS JOIN json_each(summary, list.value) AS item WHERE {_IS_IN_SCOPE}
+ORDER BY CASE json_extract(item.value, '$.severity') WHEN 'notice' THEN 2 WHEN 'warning' THEN 1 ELSE 0 END,
+  task.state != 'failed', task.position, list.key, item.key
+LIMIT {limits.RUN_PROBLEMS_MAX}
+"""
+_CONTRADICTIONS: Final = f"""
+SELECT task.name, item.key, item.value {OF_LATEST_ATTEMPTS} CROSS JOIN json_each(summary, '$.contradictions') AS item
+WHERE {_IS_IN_SCOPE} ORDER BY task.position, item.key LIMIT {limits.RUN_PROBLEMS_MAX}
+"""
+_COUNT_ANNOTATIONS: Final = (
+    f"SELECT TOTAL(json_extract(summary, '$.annotations.count')) {OF_LATEST_ATTEMPTS} WHERE {_IS_IN_SCOPE}"
+)
+# Counts the failed tests, so that a test that fails in several tasks counts once. It adds up two parts:
+#
+# - The listed failures. Tests of one task may share a name, so each name is counted per task, and the highest count is
+#   used. A name that fails twice in one task and once in another counts as two tests.
+# - The failures that did not fit into a summary's list. Their names are unknown, so all of them count.
+_COUNT_FAILED_TESTS: Final = f"""
+SELECT TOTAL(count) FROM (
+  SELECT MAX(count) AS count FROM (
+    SELECT {_TEST_ID} AS test, COUNT(*) AS count {OF_LATEST_ATTEMPTS}
+    CROSS JOIN json_each(summary, '$.failures') AS item
+    WHERE {_IS_IN_SCOPE} GROUP BY task.position, test
+  ) GROUP BY test
+  UNION ALL
+  SELECT json_extract(summary, '$.tests.failed') - COALESCE(json_array_length(summary, '$.failures'), 0)
+  {OF_LATEST_ATTEMPTS} WHERE {_IS_IN_SCOPE}
+)
+"""
+_COMMIT: Final = """
+SELECT json_extract(forge.spec, '$.kind') AS kind, json_extract(run.plan, '$.git.url') AS url, run.git_commit
+FROM run JOIN repository ON repository.id = run.repository_id
+JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forge)
+WHERE run.id = ? AND json_valid(run.plan)
+"""
+
+
+# --- Queries for failed tasks ---
+
+# The failed tasks, those with `may_fail` last. Two kinds are left out, because their parts are listed instead:
+# a call that only repeats the failure of one of its tasks (`HAS_OWN_STATE`), and a matrix with a failed job.
+# `may_fail` is NULL unless the task or its call may fail, and `leg_of` is the matrix of a job.
+_FAILED_TASKS: Final = f"""
+SELECT name, position, reason, may_fail FROM task
+WHERE {_IS_IN_SCOPE} AND +state IN ('failed', 'lost') AND {HAS_OWN_STATE}
+AND position NOT IN (SELECT leg_of FROM task WHERE run_id = ?1 AND leg_of IS NOT NULL AND +state IN ('failed', 'lost'))
+ORDER BY may_fail IS NOT NULL, position
+"""
+# Selects a task's latest attempt. `has_errors` is true if its report has a failed test, or an error as its first
+# annotation.
+_FAILED_ATTEMPT: Final = f"""
+SELECT last.id, last.number, last.failure, last.exit_code, {SPEC} AS spec, (
+  SELECT json_extract(summary, '$.tests.failed') OR json_extract(summary, '$.annotations.items[0].severity') = 'error'
+  FROM test_report WHERE test_report.attempt_id = last.id) AS has_errors
+FROM task JOIN attempt AS last ON last.id = {_LATEST_ATTEMPT} WHERE task.run_id = ? AND task.position = ?
+"""
+_STEPS: Final = "SELECT id, state, failure, exit_code, finished_at FROM step WHERE attempt_id = ?"

@@ -1,5 +1,9 @@
 """Assigns queued tasks to agents, after rechecking every condition that the scheduler relied on.
 
+The scheduler decides from a view that may be outdated by the time its command is applied. An assignment is therefore
+refused unless the task is still queued, and the agent, the project, the run's queue and the concurrency groups all have
+room for it.
+
 A "gang" is a group of tasks that must run on one agent, because they share networks or volumes. Once a gang has an
 agent, its other tasks are "pinned" there, and may start even while that agent drains.
 """
@@ -41,7 +45,7 @@ FROM attempt JOIN task ON task.run_id = attempt.run_id AND task.position = attem
 WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running')
 """
 _AGENT = "SELECT epoch, state, is_draining, cpus_milli, memory_bytes, gpus, slots, drain_phase FROM agent WHERE id = ?"
-# The projects that the agent ?1 is dedicated to, and whether it may run only one task (see `_Room`).
+# The projects that the agent ?1 is dedicated to, and whether it may run only one task (see `_AgentRoom`).
 _GRANTED = f"""
 SELECT (SELECT projects FROM agent_projects WHERE agent_id = ?1),
        (SELECT {one_task_agents.ONCE} FROM agent WHERE id = ?1)
@@ -63,6 +67,11 @@ SELECT id FROM agent
 WHERE {PINS_TASKS} AND id = (SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task)
 """
 
+#: What a task requests: CPU in millicores, memory in bytes, and the number of GPUs.
+_Resources = tuple[int, int, int]
+#: The agent of each gang, by run id and gang name. None means that the gang has no agent yet.
+_GangAgents = dict[tuple[str, str], str | None]
+
 
 def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
     """Assign queued tasks to the agents that the scheduler chose, unless a choice is no longer valid.
@@ -70,17 +79,11 @@ def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
     In the result, `refused` maps the attempt id of each rejected assignment to the reason. `fence` is the fencing token
     of the new attempts: this command's log index. By it, the masters reject the requests of a replaced attempt.
     """
-    rooms: dict[str, _Room] = {}
-    gangs: dict[tuple[str, str], str | None] = {}  # the agent of each (run id, gang), or None if it has none yet
-    projects: dict[str, RemainingQuota] = {}
+    assigner = _Assigner(tx)
     refused: dict[str, str] = {}
-    slots = FreeSlots(tx.db)
     for assignment in command.assignments:
         try:
-            room = rooms.get(assignment.agent_id)
-            if room is None:
-                room = rooms[assignment.agent_id] = _Room(tx.db, assignment.agent_id)
-            _assign(tx, assignment, room, gangs, projects, slots=slots)
+            assigner.assign(assignment)
         except PistageError as refusal:
             refused[assignment.attempt_id] = str(refusal)
     return {"fence": tx.index, "refused": refused}
@@ -106,6 +109,15 @@ class _TaskRow(NamedTuple):
     is_counted_separately: int | None  # the run is untrusted or part of a backfill
     has_volumes: int
     slot: str | None  # JSON for `slot_in`, if the task has a concurrency group; unrelated to an agent's `slots`
+
+    @property
+    def resources(self) -> _Resources:
+        return self.cpus_milli, self.memory_bytes, self.gpus
+
+    @property
+    def starts_run(self) -> bool:
+        """Return whether the task's run is still queued, or parked, so that it starts with this task."""
+        return self.run_state == State.QUEUED
 
 
 class _Amounts(NamedTuple):
@@ -135,13 +147,8 @@ class _AgentRow(NamedTuple):
         return bool(self.is_draining) and self.drain_phase != "finishing"
 
 
-class _Room:
-    """Checks that the tasks which one command assigns to an agent do not exceed the agent's free resources.
-
-    The agent's state is read from the database only once per command. `given_to` lists the projects that the agent is
-    dedicated to, or is None if it is shared. `once` is None for an ordinary agent. For an agent that runs only one
-    task, it is "fresh" before that task and "spent" afterwards.
-    """
+class _AgentRoom:
+    """What one agent can still take. It is read from the database once, and then updated with each assignment."""
 
     def __init__(self, db: sqlite3.Connection, agent_id: str) -> None:
         self._db = db
@@ -150,15 +157,20 @@ class _Room:
         self._agent = None if row is None else _AgentRow(*row)
         self.is_draining = bool(self._agent and self._agent.is_draining)
         self._used = _Amounts(*db.execute(_USED, (agent_id,)).fetchone())
-        projects, self.once = db.execute(_GRANTED, (agent_id,)).fetchone()
-        self.given_to: list[str] | None = None if projects is None else json.loads(projects)
+        # `_one_task_state` is None for an ordinary agent. For an agent that runs only one task, it is "fresh" before
+        # that task and "spent" afterwards.
+        projects, self._one_task_state = db.execute(_GRANTED, (agent_id,)).fetchone()
+        self.dedicated_to: list[str] | None = None if projects is None else json.loads(projects)  # None if it is shared
 
-    def refuse_unless_free(self, epoch: int, wanted: tuple[int, int, int]) -> None:
+    @property
+    def has_had_its_one_task(self) -> bool:
+        return bool(self._one_task_state == "spent")
+
+    def refuse_unless_free(self, epoch: int, wanted: _Resources) -> None:
         """Raise PistageError `conflict` unless the agent can take another task.
 
-        `wanted` is the task's request: CPU in millicores, memory in bytes, and the number of GPUs. The agent must be
-        up, not past a drain, and have these resources free. It must also still have the given `epoch`, a counter
-        that increases when the agent restarts or returns after being lost.
+        The agent must be up, not past a drain, and have the `wanted` resources free. It must also still have the given
+        `epoch`, a counter that increases when the agent restarts or returns after being lost.
         """
         agent = self._agent
         if agent is None or agent.epoch != epoch or agent.state != "up" or agent.is_past_drain:
@@ -167,13 +179,13 @@ class _Room:
         if any(needed > whole for needed, whole in zip(self._used_with(wanted), capacity, strict=True)):
             raise PistageError(Code.CONFLICT, f"agent {self._agent_id} has no room")
 
-    def take(self, wanted: tuple[int, int, int]) -> None:
+    def take(self, wanted: _Resources) -> None:
         self._used = self._used_with(wanted)
-        if self.once == "fresh":
-            self.once = "spent"
+        if self._one_task_state == "fresh":
+            self._one_task_state = "spent"
             one_task_agents.spend(self._db, self._agent_id)
 
-    def _used_with(self, wanted: tuple[int, int, int]) -> _Amounts:
+    def _used_with(self, wanted: _Resources) -> _Amounts:
         """Return what would be in use with one more task, which requests `wanted`."""
         cpus_milli, memory_bytes, gpus = wanted
         used = self._used
@@ -182,63 +194,82 @@ class _Room:
         )
 
 
-def _assign(
-    tx: Transaction,
-    assignment: c.Assignment,
-    room: _Room,
-    gangs: dict[tuple[str, str], str | None],
-    projects: dict[str, RemainingQuota],
-    *,
-    slots: FreeSlots,
-) -> None:
-    """Carry out one assignment, or raise PistageError. `gangs` and `projects` are caches for the whole command."""
-    run_id = assignment.run_id
-    position = assignment.position
+class _Assigner:
+    """Carries out the assignments of one command. Each sees the capacity that the earlier ones have left."""
+
+    def __init__(self, tx: Transaction) -> None:
+        self._tx = tx
+        self._rooms: dict[str, _AgentRoom] = {}  # by agent id
+        self._quotas: dict[str, RemainingQuota] = {}  # by project
+        self._gang_agents: _GangAgents = {}
+        self._group_slots = FreeSlots(tx.db)  # of the tasks' concurrency groups
+
+    def assign(self, assignment: c.Assignment) -> None:
+        """Check one assignment and carry it out, or raise PistageError."""
+        tx = self._tx
+        run_id = assignment.run_id
+        room = self._room_of(assignment.agent_id)
+        task = _load_queued_task(tx, run_id, assignment.position)
+        resources = task.resources
+        starts_run = task.starts_run
+
+        room.refuse_unless_free(assignment.agent_epoch, resources)
+        quota = self._quota_of(task.project)
+        is_untrusted = bool(task.is_counted_separately)  # quotas treat a run of a backfill like an untrusted run
+        quota.refuse_unless_free(room.dedicated_to, resources, is_first=starts_run, is_untrusted=is_untrusted)
+        is_pinned = False
+        if task.gang is not None:
+            _refuse_unless_with_its_gang(tx.db, assignment, task.gang, self._gang_agents)
+            is_pinned = self._gang_agents.get((run_id, task.gang)) is not None
+        _refuse_if_only_for_pinned(room, assignment, is_pinned=is_pinned)
+        if starts_run:
+            _refuse_unless_run_may_begin(tx.db, task)
+        if (slot := slot_in(task.slot)) is not None:
+            self._group_slots.take((run_id, assignment.position), slot)  # the last check: raises if the group is full
+
+        room.take(resources)
+        quota.take(resources)
+        if task.gang is not None:
+            self._gang_agents[run_id, task.gang] = assignment.agent_id
+        _store_attempt(tx, assignment, task.name, task.attempts + 1)
+        tx.changes.append(
+            AttemptPlaced(
+                attempt_id=assignment.attempt_id,
+                agent_id=assignment.agent_id,
+                run_id=run_id,
+                position=assignment.position,
+                owner=task.owner,
+                gang=task.gang,
+                cpus_milli=task.cpus_milli,
+                memory_bytes=task.memory_bytes,
+                gpus=task.gpus,
+                project=task.project,
+                has_volumes=bool(task.has_volumes),
+                slot=slot,
+            )
+        )
+        if starts_run:
+            states.start(tx, run_id)
+        tx.effects.append(SendAssignment(attempt_id=assignment.attempt_id, agent_id=assignment.agent_id))
+
+    def _room_of(self, agent_id: str) -> _AgentRoom:
+        if agent_id not in self._rooms:
+            self._rooms[agent_id] = _AgentRoom(self._tx.db, agent_id)
+        return self._rooms[agent_id]
+
+    def _quota_of(self, project: str) -> RemainingQuota:
+        if project not in self._quotas:
+            self._quotas[project] = RemainingQuota(self._tx.db, project)
+        return self._quotas[project]
+
+
+def _load_queued_task(tx: Transaction, run_id: str, position: int) -> _TaskRow:
+    """Return a task that is queued and ready, or raise PistageError."""
     row = tx.db.execute(_TASK, (run_id, position)).fetchone()
     task = None if row is None else _TaskRow._make(row)
     if task is None or task.state != State.QUEUED or task.ready_at > tx.at:
         raise PistageError(Code.CONFLICT, f"task {position} of run {run_id} is not waiting for a place")
-    gang = task.gang
-    wanted = (task.cpus_milli, task.memory_bytes, task.gpus)
-    starts_run = task.run_state == State.QUEUED
-    room.refuse_unless_free(assignment.agent_epoch, wanted)
-    quota = projects.get(task.project)
-    if quota is None:
-        quota = projects[task.project] = RemainingQuota(tx.db, task.project)
-    # Quotas treat a run of a backfill like an untrusted run.
-    quota.refuse_unless_free(room.given_to, wanted, is_first=starts_run, is_untrusted=bool(task.is_counted_separately))
-    if gang is not None:
-        _refuse_unless_with_its_gang(tx.db, assignment, gang, gangs)
-    is_pinned = gang is not None and gangs.get((run_id, gang)) is not None
-    _refuse_if_only_for_pinned(room, assignment, is_pinned=is_pinned)
-    if starts_run:
-        _refuse_unless_run_may_begin(tx.db, task)
-    if (slot := slot_in(task.slot)) is not None:
-        slots.take((run_id, position), slot)  # the last check: it raises if the task's concurrency group is full
-    room.take(wanted)
-    quota.take(wanted)
-    if gang is not None:
-        gangs[run_id, gang] = assignment.agent_id
-    _store_attempt(tx, assignment, task.name, task.attempts + 1)
-    tx.changes.append(
-        AttemptPlaced(
-            attempt_id=assignment.attempt_id,
-            agent_id=assignment.agent_id,
-            run_id=run_id,
-            position=position,
-            owner=task.owner,
-            gang=gang,
-            cpus_milli=task.cpus_milli,
-            memory_bytes=task.memory_bytes,
-            gpus=task.gpus,
-            project=task.project,
-            has_volumes=bool(task.has_volumes),
-            slot=slot,
-        )
-    )
-    if starts_run:
-        states.start(tx, run_id)
-    tx.effects.append(SendAssignment(attempt_id=assignment.attempt_id, agent_id=assignment.agent_id))
+    return task
 
 
 def _store_attempt(tx: Transaction, assignment: c.Assignment, name: str, number: int) -> None:
@@ -258,16 +289,16 @@ def _store_attempt(tx: Transaction, assignment: c.Assignment, name: str, number:
     tx.record(run_id, "task_assigned", task=name, attempt=attempt_id, agent=assignment.agent_id, number=number)
 
 
-def _refuse_if_only_for_pinned(room: _Room, assignment: c.Assignment, *, is_pinned: bool) -> None:
+def _refuse_if_only_for_pinned(room: _AgentRoom, assignment: c.Assignment, *, is_pinned: bool) -> None:
     """Refuse a task that is not pinned to the agent, if that agent takes only its pinned tasks."""
     if room.is_draining and not is_pinned:
         raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} takes no work while it drains")
-    if room.once == "spent" and not is_pinned:
+    if room.has_had_its_one_task and not is_pinned:
         raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} has had its one task")
 
 
 def _refuse_unless_with_its_gang(
-    db: sqlite3.Connection, assignment: c.Assignment, gang: str, gangs: dict[tuple[str, str], str | None]
+    db: sqlite3.Connection, assignment: c.Assignment, gang: str, gangs: _GangAgents
 ) -> None:
     """Refuse the assignment if the gang is pinned to another agent. Afterwards, `gangs` has an entry for the gang."""
     key = (assignment.run_id, gang)

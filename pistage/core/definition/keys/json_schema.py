@@ -4,27 +4,16 @@ The schema accepts every file for which `lint` reports nothing. It also accepts 
 references: only `lint` checks templates, cron expressions and the names of tasks and actions. Editors that support only
 draft 7 can use it too. They ignore `dependentSchemas`, and so leave the rules that it expresses to `lint`.
 
-A key whose value is null counts as absent. `{"properties": {KEY: NULL}}` therefore means "KEY is not set", and
-`{"required": [KEY], "properties": {KEY: {"not": NULL}}}` means "KEY is set".
+A file has one of three forms: a file with tasks, a single step, or pipeline JSON. A "level", such as `STEP`, lists the
+keys of one kind of mapping, and `mapping(level)` is its schema. Rules between keys are merged into that with `|`.
 
-A file is one of three `$defs`: "pipeline" (pipeline JSON), "definition" (a file with tasks) or "alone" (a single step).
-
-A "level" lists the keys of one kind of mapping, and `mapping(level)` is its schema. The levels are:
-
-- `DEFINITION`, a file with tasks, and `LEAF`, a file that is a single step.
-- `GROUP`, a task with `steps`, and `SHORT_GROUP`, a task that is written as a single step.
-- `STEP`, an item of `steps`.
-- `PIPELINE`, `JSON_TASK` and `JSON_STEP`, the file, task and step of pipeline JSON.
-
-These imported functions build the parts, which `|` then merges into one schema:
-
-- `mapping(level, "a", "b")` also requires the keys `a` and `b`.
-- `one_present("a", "b")` requires at least one of the keys to be set. `none_of(keys, message)` forbids setting any.
-- `absent_or(schema)` also accepts null, and `refer(name)` is a `$ref` to an entry of `$defs`.
+Pistage treats a null value as an absent key. So a key is "set" if its value is not null, and "written" if it appears
+at all. `none_of(keys, message)` forbids setting any of the keys, and `one_present` requires setting at least one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Final
 
@@ -71,37 +60,34 @@ _COMMANDS: Final = ("run", *_EXCLUDED_BY_RUN)
 @cache
 def definition_schema() -> Schema:
     """Return the JSON Schema (2020-12) of pipeline files, in the usual format or as pipeline JSON."""
-    is_pipeline = {"anyOf": [{"required": ["pipelineTasks"]}, {"required": ["pipeline"]}]}
-    has_trigger = {"anyOf": [{"required": ["crontab"]}, {"required": ["after"]}]}
-    named_if_triggered = {"if": has_trigger, "then": {"required": ["name"]}}
-    tasks_key_tests = [{"required": [key]} for key in TASKS_KEYS]  # one for each key under which tasks can be listed
-    usual_file: Schema = {"if": {"anyOf": tasks_key_tests}, "then": refer("definition"), "else": refer("alone")}
-    usual_file["allOf"] = [one_present("name", "on")]  # a file in a repository gets a default name
-    definition: Schema = mapping(DEFINITION) | {"oneOf": tasks_key_tests}
-    without_run = none_of(("shell",), "applies only to 'run'")
-    for key in TASKS_KEYS:
-        definition["properties"][key] |= map_of(refer("steps-or-task"), least=1)
+    file_with_tasks = _file_with_tasks()
+    descriptions = {key: {"description": file_with_tasks["properties"][key]["description"]} for key in TASKS_KEYS}
+    usual_format: Schema = {
+        "if": _any_written(*TASKS_KEYS),
+        "then": refer("definition"),
+        "else": refer("alone"),
+        "allOf": [one_present("name", "on")],  # a file in a repository gets a default name
+    }
     return {
         "$schema": _DIALECT,
         "title": "Pistage",
         "description": "A pipeline, or an action that other pipelines call with `dep`.",
         "type": "object",
-        "properties": {
-            **{key: {"description": definition["properties"][key]["description"]} for key in TASKS_KEYS},
-            "pipelineTasks": {"description": "Pipeline JSON: tasks with dependencies."},
-        },
-        "if": is_pipeline,
+        "properties": {**descriptions, "pipelineTasks": {"description": "Pipeline JSON: tasks with dependencies."}},
+        "if": _any_written("pipelineTasks", "pipeline"),
         "then": refer("pipeline"),
-        "else": usual_file,
+        "else": usual_format,
         "$defs": {
-            "definition": definition,
-            "steps-or-task": _task_schema(),
-            "alone": mapping(LEAF) | _command_rules(),
-            "step": mapping(STEP) | _command_rules() | {"if": {"properties": {"run": NULL}}, "then": without_run},
-            "pipeline": mapping(PIPELINE) | {"allOf": [one_present("pipelineTasks", "pipeline"), named_if_triggered]},
-            "task": mapping(JSON_TASK, "name", "steps")
-            | only_with_matrix("maxParallel", "max_parallel", "failFast", "fail_fast"),
+            # The usual format
+            "definition": file_with_tasks,
+            "steps-or-task": _task(),
+            "alone": mapping(LEAF) | _command_rules(),  # a file that is a single step
+            "step": _step(),
+            # Pipeline JSON
+            "pipeline": _json_file(),
+            "task": _json_task(),
             "task-step": mapping(JSON_STEP, "image"),
+            # Values that the schemas of keys refer to
             "input": absent_or(input_schema()),
             "retry": absent_or(retry_schema()),
             "resources": absent_or(mapping(RESOURCES)),
@@ -114,9 +100,102 @@ def definition_schema() -> Schema:
 
 def only_with_matrix(*keys: str) -> Schema:
     """Return a schema that rejects `keys` in a task without `matrix` or `split`, where they have no effect."""
-    # "Not set" and "unset" mean the same. The two forms use different schema keywords, so they fit into one mapping.
     has_neither: Schema = {"not": _is_set("matrix"), **_are_unset("split")}
     return {"if": has_neither, "then": {"properties": {key: {"enum": [None, False]} for key in keys}}}
+
+
+def _file_with_tasks() -> Schema:
+    """Return the schema of a file that lists its tasks under exactly one of `TASKS_KEYS`."""
+    schema: Schema = mapping(DEFINITION) | {"oneOf": [_is_written(key) for key in TASKS_KEYS]}
+    for key in TASKS_KEYS:
+        schema["properties"][key] |= map_of(refer("steps-or-task"), least=1)
+    return schema
+
+
+def _task() -> Schema:
+    """Return the schema of a task: a list of steps, a mapping with `steps`, or a mapping that is a single step."""
+    list_or_mapping = any_of(list_of(refer("step"), least=1), _task_mapping())
+    steps_or_command = {
+        "if": _is_set("steps"),
+        "then": _no_keys_of_a_step(),
+        "else": _command_rules(optional_with=("wait", "call")),
+    }
+    not_with_call = sorted((SHORT_GROUP.keys | GROUP.keys) - WITH_CALL)
+    return list_or_mapping | {"allOf": [steps_or_command]} | _exclusions({"call": not_with_call})
+
+
+def _task_mapping() -> Schema:
+    """Return the schema of a mapping with the keys of a task with `steps` (`GROUP`) or of one step (`SHORT_GROUP`)."""
+    # Both levels declare `cache`. Use the step's declaration, because only that one allows `save`.
+    task_keys = (key for key in GROUP.declared if key.name != "cache")
+    # `steps` may be omitted, but must not be null. Naming it as required rules out null, and `del` makes it optional.
+    schema = mapping(level_of(GROUP.what, *SHORT_GROUP.declared, *task_keys), "steps")
+    del schema["required"]
+    return schema | only_with_matrix("max_parallel", "fail_fast")
+
+
+def _no_keys_of_a_step() -> Schema:
+    """Return the rule that a task with `steps` must not set the keys of a single step."""
+    step_keys = sorted(SHORT_GROUP.keys - GROUP.keys)
+    schema = _no_effect_with("steps", step_keys)
+    # A task may have `cache`, but only a step's `cache` may contain `save`.
+    schema["properties"]["cache"] = _never_written(["save"])
+    # `HOMES` says where each key belongs. If `only` is true, `lint` reports the key anywhere else, even if it is null.
+    misplaced_keys = [key for key in step_keys if key in HOMES and HOMES[key].only]
+    return schema | _never_written(misplaced_keys)
+
+
+def _step() -> Schema:
+    shell_needs_run: Schema = {"if": _are_unset("run"), "then": none_of(("shell",), "applies only to 'run'")}
+    return mapping(STEP) | _command_rules() | shell_needs_run
+
+
+def _command_rules(*, optional_with: tuple[str, ...] = ()) -> Schema:
+    """Return the rules that a step has exactly one kind of command, and only the keys that suit that kind.
+
+    The command is optional if one of the keys `optional_with` is set.
+    """
+    # A plugin's `settings` count as a command, and so does the placeholder `todo`.
+    requires_command = one_present("run", "dep", *_EXCLUDED_BY_RUN, "settings", "todo")
+    # That rule is {"if": none of the keys is set, "then": an error}. Narrow its condition.
+    requires_command["if"] = requires_command["if"] | _are_unset("build", "publish", *optional_with)
+    no_dep: Schema = {"not": _is_written("dep")}
+    no_script_keys = none_of(sorted(SCRIPT_ONLY_KEYS), "has no effect without 'script'")
+    rules = [
+        requires_command,
+        {"if": _is_set("dep"), "then": _no_effect_with("dep", ("cache", "settings"))},
+        {"if": _is_written("run") | no_dep, "then": _no_effect_with("run", _EXCLUDED_BY_RUN)},
+        {"if": _is_written("script") | no_dep, "then": _no_effect_with("script", _EXCLUDED_BY_SCRIPT)},
+        {"if": {"not": _is_written("script")}, "then": no_script_keys},
+    ]
+    # `build` and `publish` replace the command.
+    command_keys = ("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD)
+    return _exclusions({"build": (*command_keys, "publish"), "publish": command_keys}) | {"allOf": rules}
+
+
+def _json_file() -> Schema:
+    named_if_triggered = {"if": _any_written("crontab", "after"), "then": _is_written("name")}
+    return mapping(PIPELINE) | {"allOf": [one_present("pipelineTasks", "pipeline"), named_if_triggered]}
+
+
+def _json_task() -> Schema:
+    matrix_rule = only_with_matrix("maxParallel", "max_parallel", "failFast", "fail_fast")
+    return mapping(JSON_TASK, "name", "steps") | matrix_rule
+
+
+# --- conditions and rules about keys ---
+
+
+def _is_written(key: str) -> Schema:
+    return {"required": [key]}
+
+
+def _any_written(*keys: str) -> Schema:
+    return {"anyOf": [_is_written(key) for key in keys]}
+
+
+def _never_written(keys: list[str]) -> Schema:
+    return {"propertyNames": {"not": {"enum": keys}}}
 
 
 def _is_set(key: str) -> Schema:
@@ -127,74 +206,12 @@ def _are_unset(*keys: str) -> Schema:
     return {"properties": dict.fromkeys(keys, NULL)}
 
 
-def _task_schema() -> Schema:
-    """Return the schema of a task: a list of steps, a mapping with `steps`, or a mapping that is a single step."""
-    task_mapping = _task_mapping()
-    has_steps = _is_set("steps")
-    # `task_mapping` allows the keys of a task and of its only step. A task with `steps` must not set those of a step.
-    no_step_keys = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
-    # `HOMES` says where each key belongs. If `only` is set, `lint` reports the key anywhere else, even if it is null.
-    misplaced = [key for key in no_step_keys["properties"] if key in HOMES and HOMES[key].only]
-    no_step_keys |= {"propertyNames": {"not": {"enum": misplaced}}}
-    # A task may have `cache`, but only a step's `cache` may contain `save`.
-    no_step_keys["properties"]["cache"] = {"propertyNames": {"not": {"enum": ["save"]}}}
-
-    # A task with `call` may set only the keys in `WITH_CALL`.
-    of_call = none_of(sorted((SHORT_GROUP.keys | GROUP.keys) - WITH_CALL), "has no effect together with 'call'")
-    with_call = {"if": _are_unset("call"), "else": of_call}
-
-    single_step_rules = _command_rules(optional_with=("wait", "call"))
-    rules = {"allOf": [{"if": has_steps, "then": no_step_keys, "else": single_step_rules}]}
-    return any_of(list_of(refer("step"), least=1), task_mapping) | rules | {"dependentSchemas": {"call": with_call}}
+def _no_effect_with(key: str, other_keys: Iterable[str]) -> Schema:
+    """Forbid setting any of `other_keys`, with a message that names `key` as the reason."""
+    return none_of(other_keys, f"has no effect together with '{key}'")
 
 
-def _task_mapping() -> Schema:
-    """Return the schema of a mapping that may have the keys of a task and those of a single step."""
-    # Both levels declare `cache`. Use the step's declaration, because only that one allows `save`.
-    task_keys = (key for key in GROUP.declared if key.name != "cache")
-    # `steps` may be omitted, but must not be null. Naming it as required rules out null, and `del` makes it optional.
-    task = mapping(level_of(GROUP.what, *SHORT_GROUP.declared, *task_keys), "steps")
-    del task["required"]
-    return task | only_with_matrix("max_parallel", "fail_fast")
-
-
-def _command_rules(*, optional_with: tuple[str, ...] = ()) -> Schema:
-    """Return the rules for a step's command, to be merged into the schema of the step.
-
-    The step needs exactly one kind of command, such as `run` or `script`, and keys such as `language` require `script`.
-    A plugin's `settings` count as a command, and so does the placeholder `todo`. The command is optional if one of the
-    keys `optional_with` is set.
-    """
-    without_dep: Schema = {"not": {"required": ["dep"]}}
-    # `one_present` returns {"if": all its keys are missing, "then": an error}. Narrow that condition, so that there is
-    # no error if the step has `build`, `publish` or one of `optional_with`.
-    requires_command = one_present("run", "dep", *_EXCLUDED_BY_RUN, "settings", "todo")
-    requires_command["if"] = requires_command["if"] | _are_unset("build", "publish", *optional_with)
-    # `build` and `publish` replace the command. Each maps to the keys that must not be set beside it.
-    command_keys = ("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD)
-    forbidden_beside = {"build": (*command_keys, "publish"), "publish": command_keys}
-    return {
-        "dependentSchemas": {
-            key: {"if": _are_unset(key), "else": none_of(forbidden, f"has no effect together with '{key}'")}
-            for key, forbidden in forbidden_beside.items()
-        },
-        "allOf": [
-            requires_command,
-            {
-                "if": _is_set("dep"),
-                "then": none_of(("cache", "settings"), "has no effect together with 'dep'"),
-            },
-            {
-                "if": {"required": ["run"], **without_dep},
-                "then": none_of(_EXCLUDED_BY_RUN, "has no effect together with 'run'"),
-            },
-            {
-                "if": {"required": ["script"], **without_dep},
-                "then": none_of(_EXCLUDED_BY_SCRIPT, "has no effect together with 'script'"),
-            },
-            {
-                "if": {"not": {"required": ["script"]}},
-                "then": none_of(sorted(SCRIPT_ONLY_KEYS), "has no effect without 'script'"),
-            },
-        ],
-    }
+def _exclusions(excluded_by: Mapping[str, Iterable[str]]) -> Schema:
+    """Return the rule that each key, if it is set, forbids setting the keys to which `excluded_by` maps it."""
+    rules = {key: {"if": _are_unset(key), "else": _no_effect_with(key, others)} for key, others in excluded_by.items()}
+    return {"dependentSchemas": rules}

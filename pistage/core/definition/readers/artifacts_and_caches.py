@@ -46,11 +46,11 @@ from pistage.core.values.nodes import (
     shortened,
 )
 from pistage.core.values.scalars import ScalarKind
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 FOREVER: Final = "forever"
 #: Keys whose values may be runtime expressions. `key` is the key of a `cache`.
-_LATE: Final = ("paths", "exclude", "files", "key")
+_KEYS_WITH_RUNTIME_VALUES: Final = ("paths", "exclude", "files", "key")
 #: A cache path that ends in a directory of installed dependencies, such as `web/node_modules` or `.venv/**`.
 _INSTALLED_TREE: Final = re.compile(r"(?:^|/)(?:\.?venv|\.tox|node_modules|site-packages)[/*]*$")
 _SOURCE_HINT: Final = "write it as TASK.ARTIFACT, for example dist/: build.dist"
@@ -76,7 +76,7 @@ def _paths_schema(one: Schema) -> Schema:
 
 #: Relative paths: the first character is neither `/` nor `!`. After leading whitespace, any text passes.
 _PATHS: Final = _paths_schema(schemas.text(r"^[^/!\s]|^\s+\S"))
-_ANYWHERE: Final = _paths_schema(schemas.text())
+_PATHS_ANYWHERE: Final = _paths_schema(schemas.text())
 ARTIFACT: Final = level_of(
     "an artifact",
     KeySpec(
@@ -143,11 +143,11 @@ CACHE: Final = level_of(
     KeySpec(
         "paths",
         "Paths to cache: absolute, in the home directory (`~/`), or relative to the working directory.",
-        _ANYWHERE,
+        _PATHS_ANYWHERE,
         example=["~/.npm/_cacache"],
     ),
     KeySpec("key", "The name of the cache.", schemas.word(), example="npm"),
-    KeySpec("files", "Files whose contents select the cache.", _ANYWHERE, example=["package-lock.json"]),
+    KeySpec("files", "Files whose contents select the cache.", _PATHS_ANYWHERE, example=["package-lock.json"]),
     KeySpec(
         "fallback",
         "Whether to restore the newest cache with the same key if none matches `files`.",
@@ -264,12 +264,9 @@ class FilesReader(Frozen, kw_only=False):
         names of its artifacts, or to None if they are not known yet.
         """
         self._check_saving_steps()
-        late: dict[str, LateValue] = {}  # the next two calls add the patterns that are runtime expressions
-        task_artifacts = self._artifacts(artifacts, late)
-        report_paths = self._reports(reports, late)
-        return TaskFileSettings(
-            artifacts=task_artifacts, files=self._files(files, needed), reports=report_paths, late=tuple(late.values())
-        )
+        task_artifacts = self._artifacts(artifacts)
+        report_paths = self._reports(reports)
+        return _task_file_settings(task_artifacts, self._files(files, needed), report_paths)
 
     def of_step(self, node: Node | None) -> Cache | None:
         """Read the `cache` key of a step, or return None if there is no such mapping.
@@ -330,7 +327,7 @@ class FilesReader(Frozen, kw_only=False):
 
     # --- task keys ---
 
-    def _artifacts(self, node: Node | None, late: dict[str, LateValue]) -> tuple[Artifact, ...]:
+    def _artifacts(self, node: Node | None) -> tuple[Artifact, ...]:
         mapping = map_field(self.report, node, "artifacts", "a mapping of names to paths")
         found: dict[str, Artifact] = {}  # keyed by `_as_file_name`
         if mapping is None or not self._check_foreign_syntax(mapping):
@@ -343,7 +340,7 @@ class FilesReader(Frozen, kw_only=False):
                 )
                 self.report.error(at, "repeated-name", message, "rename one of them")
             elif self._check_not_misplaced(name, at, item) and _is_artifact_name(self.report, at, name):
-                found[file_name] = self._artifact(with_plain_spaces(name), at, item, late)
+                found[file_name] = self._artifact(with_plain_spaces(name), at, item)
         if len(found) > limits.ARTIFACTS_MAX:
             message = f"a task has at most {limits.ARTIFACTS_MAX} artifacts"
             self.report.error(mapping, "too-many-files", message, "combine files into fewer artifacts")
@@ -378,7 +375,7 @@ class FilesReader(Frozen, kw_only=False):
             return False
         return True
 
-    def _artifact(self, name: str, at: SourcePosition, item: Node, late: dict[str, LateValue]) -> Artifact:
+    def _artifact(self, name: str, at: SourcePosition, item: Node) -> Artifact:
         label = f"artifacts.{shortened(name, 40)}"
         if isinstance(item, MapNode):
             check_keys(self.report, item, ARTIFACT)
@@ -391,11 +388,11 @@ class FilesReader(Frozen, kw_only=False):
         missing = choice_field(self.report, node.get("missing"), f"{label}.missing", MissingFilesPolicy)
         artifact = Artifact(
             name=name,
-            paths=_plain(self._patterns(node.get("paths"), label), late),
-            exclude=_plain(self._patterns(node.get("exclude"), f"{label}.exclude"), late),
+            paths=self._patterns(node.get("paths"), label),
+            exclude=self._patterns(node.get("exclude"), f"{label}.exclude"),
             when=choice_field(self.report, node.get("when"), f"{label}.when", KeepWhen) or KeepWhen.SUCCESS,
             keep_s=retention_field(self.report, node.get("keep"), f"{label}.keep"),
-            every_s=self._every(node.get("every"), f"{label}.every"),
+            every_s=self._checkpoint_interval_s(node.get("every"), f"{label}.every"),
             is_resumed=boolean_field(self.report, node.get("resume"), f"{label}.resume"),
             may_be_missing=missing is MissingFilesPolicy.IGNORE,
             keeps_times=not boolean_field(self.report, node.get("touch"), f"{label}.touch", default=True),
@@ -428,7 +425,7 @@ class FilesReader(Frozen, kw_only=False):
             )
         return tuple(step.id for step in named)
 
-    def _every(self, node: Node | None, label: str) -> float | None:
+    def _checkpoint_interval_s(self, node: Node | None, label: str) -> float | None:
         least = limits.CHECKPOINT_S_MIN
 
         def parse(text: str) -> float | None:
@@ -438,14 +435,14 @@ class FilesReader(Frozen, kw_only=False):
         expected = f"a duration from {least:g}s to 7d"
         return measure_field(self.report, node, label, parse, expected=expected, sample="10m")
 
-    def _reports(self, node: Node | None, late: dict[str, LateValue]) -> ReportPaths | None:
+    def _reports(self, node: Node | None) -> ReportPaths | None:
         mapping = map_field(self.report, node, "reports", "a mapping with 'junit' or 'coverage'")
         if mapping is None:
             return None
         check_keys(self.report, mapping, REPORTS)
         mapping = self._rendered(mapping, ("junit", "coverage"))
-        junit = _plain(self._patterns(mapping.get("junit"), "reports.junit"), late)
-        coverage = _plain(self._patterns(mapping.get("coverage"), "reports.coverage"), late)
+        junit = self._patterns(mapping.get("junit"), "reports.junit")
+        coverage = self._patterns(mapping.get("coverage"), "reports.coverage")
         is_strict = boolean_field(self.report, mapping.get("strict"), "reports.strict")
         if is_strict and mapping.get("junit") is None and mapping.get("coverage") is None:
             self.report.error(mapping, "empty", "reports.strict has no report to check", "add junit: junit.xml")
@@ -454,23 +451,23 @@ class FilesReader(Frozen, kw_only=False):
     def _files(self, node: Node | None, needed: Mapping[str, frozenset[str] | None]) -> tuple[FilesFrom, ...]:
         """Read `files`: a list of artifacts that keep their paths, or a mapping of directories to artifacts."""
         if isinstance(node, ListNode):
-            parsed = (self._source(item, needed) for item in node.items)
+            parsed = (self._artifact_reference(item, needed) for item in node.items)
             sources = dict.fromkeys(source for source in parsed if source is not None)  # drops duplicates
             return tuple(FilesFrom(directory="", task=task, artifact=name, keeps_paths=True) for task, name in sources)
         mapping = map_field(self.report, node, "files", "a mapping of directories to artifacts")
         found: dict[str, FilesFrom] = {}
         for name, at, item in _entries_of(mapping):
-            directory = self._directory(at, name)
+            directory = self._target_directory(at, name)
             if directory is not None and directory in found:
                 message = f"two artifacts go to the directory '{shortened(name)}'"
                 self.report.error(at, "repeated-target", message, "give each a directory of its own")
-            source = self._source(item, needed)
+            source = self._artifact_reference(item, needed)
             if directory is not None and source is not None:
                 task, artifact = source
                 found[directory] = FilesFrom(directory=directory, task=task, artifact=artifact)
         return tuple(found.values())
 
-    def _directory(self, at: SourcePosition, name: str) -> str | None:
+    def _target_directory(self, at: SourcePosition, name: str) -> str | None:
         """Normalize a target directory of `files`. Return "" for the workspace itself, and None after an error."""
         try:
             directory = clean_pattern(name)
@@ -481,7 +478,7 @@ class FilesReader(Frozen, kw_only=False):
             return None
         return "" if directory == "." else directory
 
-    def _source(self, node: Node, needed: Mapping[str, frozenset[str] | None]) -> tuple[str, str] | None:
+    def _artifact_reference(self, node: Node, needed: Mapping[str, frozenset[str] | None]) -> tuple[str, str] | None:
         """Parse a reference such as `build.dist` into a task name and an artifact name."""
         node = self.renderer.node(node, self.scope, self.report) if self.has_templates else node
         text = text_field(self.report, node, "an artifact in files")
@@ -506,13 +503,13 @@ class FilesReader(Frozen, kw_only=False):
 
     # --- strings ---
 
-    def _rendered(self, node: MapNode, late_keys: tuple[str, ...] = _LATE) -> MapNode:
+    def _rendered(self, node: MapNode, late_keys: tuple[str, ...] = _KEYS_WITH_RUNTIME_VALUES) -> MapNode:
         if not self.has_templates:
             return node
         return self.renderer.map(node, self.scope, self.report, dict.fromkeys(late_keys, SpecialValues.LATE))
 
     def _patterns(self, node: Node | None, label: str, *, may_be_anywhere: bool = False) -> tuple[str, ...]:
-        """Read a path pattern or a list of patterns."""
+        """Read a path pattern or a list of patterns. A runtime expression is returned as a `RuntimeString`."""
         if isinstance(node, MapNode):
             wrong_kind(self.report, node, label, "a path or a list of paths", "for example, write [dist/]")
             return ()
@@ -567,12 +564,23 @@ def _entries_of(mapping: MapNode | None) -> Iterator[tuple[str, SourcePosition, 
         yield from ((name, mapping.keys[name], item) for name, item in mapping.entries.items())
 
 
-def _plain(patterns: tuple[str, ...], late: dict[str, LateValue]) -> tuple[str, ...]:
-    """Convert file patterns to plain strings, so that a plan can store them.
+def _task_file_settings(
+    artifacts: tuple[Artifact, ...], files: tuple[FilesFrom, ...], reports: ReportPaths | None
+) -> TaskFileSettings:
+    """List the patterns that are runtime expressions in `late`, and make all patterns plain strings for the plan."""
+    patterns = [pattern for artifact in artifacts for pattern in (*artifact.paths, *artifact.exclude)]
+    plain_artifacts = tuple(
+        replace(artifact, paths=_plain(artifact.paths), exclude=_plain(artifact.exclude)) for artifact in artifacts
+    )
+    if reports is not None:
+        patterns += (*reports.junit, *reports.coverage)
+        reports = replace(reports, junit=_plain(reports.junit), coverage=_plain(reports.coverage))
+    late = runtime_patterns(tuple(patterns))
+    return TaskFileSettings(artifacts=plain_artifacts, files=files, reports=reports, late=tuple(late.values()))
 
-    Patterns that must be evaluated during the run are also added to the dict `late`, which is modified in place.
-    """
-    late |= runtime_patterns(patterns)
+
+def _plain(patterns: tuple[str, ...]) -> tuple[str, ...]:
+    """Replace each `RuntimeString` with the text of its template."""
     return tuple(map(str, patterns))
 
 

@@ -1,23 +1,28 @@
-"""The Git context in templates (`.git`), and tracking of the fields that a commit's author controls.
+"""The Git context in templates (`.git`): its values, the fields that a template reads, and which of them are safe.
 
-Fields such as the commit message and the branch name are *free text*. To prevent script injection, free text can never
-become part of a script, not even through parameters.
+A "path" is a reference in a template, split at its dots: `.git.pull_request.title` is ("git", "pull_request", "title").
+
+Fields that a commit's author controls, such as the message and the branch name, are "free text". To prevent script
+injection, free text can never become part of a script, not even through parameters.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from pistage.core.definition.templates.scope import Scope, ScopedParameter
 from pistage.core.definition.templates.template import Branching, Segment, printed_in
+from pistage.core.definition.templates.value_flow import (
+    is_quoted,
+    paths_in_result,
+    paths_only_tested,
+    unquoted_operands,
+)
 from pistage.core.definition.templates.values import Expression, Value
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.values.nodes import shortened
 from pistage.errors import closest_match
-
-if TYPE_CHECKING:
-    from jinja2 import nodes
 
 GIT: Final = "git"
 _ORIGIN: Final = "the commit"
@@ -31,9 +36,10 @@ _SAFE_FIELDS: Final = frozenset(
 #: The free-text fields of `.git` that have no PISTAGE_GIT_* environment variable.
 _WITHOUT_VARIABLES: Final = frozenset({("commit_url",), *((_PULL_REQUEST, one) for one in ("author", "url", "labels"))})
 #: The fields of a pull request that can change while its commit and its base branch stay the same.
-_CHANGING: Final = frozenset({"title", "is_draft", "labels", "base_commit"})
-_TO_NUMBERS: Final = frozenset({"length", "count", "int", "float"})  # filters through which no free text passes
-_QUOTING: Final = frozenset({"q", "quote"})
+_EDITABLE_FIELDS: Final = frozenset({"title", "is_draft", "labels", "base_commit"})
+
+
+# --- the values ---
 
 
 def git_parameter(git: GitFacts | None) -> ScopedParameter:
@@ -53,13 +59,79 @@ def has_git_context(scope: Scope) -> bool:
     return GIT in scope.entries and scope.entries[GIT].origin == _ORIGIN
 
 
+def _values_of(git: GitFacts) -> dict[str, Value]:
+    texts = {
+        "repository": git.repository,
+        "event": str(git.event),
+        "branch": git.branch,
+        "tag": git.tag,
+        "ref": git.ref,
+        "default_branch": git.default_branch,
+        "commit": git.commit,
+        "short_commit": git.commit[:_SHORT_COMMIT_CHARS],
+        "message": git.message,
+        "author": git.author,
+        "sender": git.sender,
+        "url": git.url,
+        "commit_url": git.commit_url,
+    }
+    pull: Value = False if git.pull_request is None else _values_of_pull(git.pull_request, git.event)
+    return _without_nuls(texts) | {_PULL_REQUEST: pull}
+
+
+def _values_of_pull(pull: PullRequest, event: GitEvent) -> dict[str, Value]:
+    texts = {"title": pull.title, "author": pull.author, "branch": pull.branch, "base": pull.base, "url": pull.url}
+    values = {"number": pull.number, **_without_nuls(texts), "is_fork": pull.is_fork, "is_merged": pull.is_merged}
+    # A push sees no labels and no draft state. Editing a pull request does not repeat the run of a push, so a result
+    # that depended on them would become stale.
+    is_push = event is GitEvent.PUSH
+    labels: list[Value] = [] if is_push else [label.replace("\0", "") for label in pull.labels]
+    values |= {"is_draft": pull.is_draft and not is_push, "labels": labels}
+    # An unknown base commit is omitted, so that a template that reads it fails. If it were "", a step that runs
+    # `git diff` against it would find no change, and would pass without checking anything. The exception is a closed
+    # pull request, whose base commit is documented to be "".
+    is_known = pull.base_commit or event is GitEvent.PULL_REQUEST_CLOSED
+    return values | {"base_commit": pull.base_commit} if is_known else values
+
+
+def _without_nuls(texts: dict[str, str]) -> dict[str, Value]:
+    return {name: text.replace("\0", "") for name, text in texts.items()}
+
+
+#: A sample with every field that `.git` can have.
+_ALL_FIELDS: Final = _values_of(
+    GitFacts(
+        repository="",
+        event=GitEvent.PUSH,
+        commit="",
+        pull_request=PullRequest(number=0, branch="", base="", base_commit="0"),
+    )
+)
+
+
+# --- the fields that a template reads ---
+
+
+def expressions_in(segments: Sequence[Segment]) -> Iterator[Expression]:
+    """Yield the expressions that a template prints or tests, in all of its branches."""
+    for segment in segments:
+        if isinstance(segment, Expression):
+            yield segment
+        elif isinstance(segment, Branching):
+            for condition, body in segment.branches:
+                if condition is not None:
+                    yield condition
+                yield from expressions_in(body)
+
+
 def unknown_git_fields(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each field of `.git` that a template reads but that does not exist."""
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
-    for path in (path for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)):
-        if problem := _problem_of_path(path):
-            yield problem
+    for expression in expressions_in(segments):
+        for path in paths_of({GIT}, expression.tree):
+            if problem := _problem_of_path(path):
+                yield problem
 
 
 def _problem_of_path(path: tuple[str, ...]) -> tuple[str, str] | None:
@@ -92,23 +164,20 @@ def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
     """
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - see `unknown_git_fields`
 
-    trees = [one.tree for one in expressions_in(segments)]
-    paths = [_git_field_of(path) for tree in trees for path in paths_of({GIT}, tree)]
-    reads_all_of_git = () in paths
+    trees = [expression.tree for expression in expressions_in(segments)]
+    fields = [_git_field_of(path) for tree in trees for path in paths_of({GIT}, tree)]
+    reads_all_of_git = () in fields
     if reads_all_of_git or not isinstance(facts, dict):
         return facts
-    names_read = {path[0] for path in paths}
-    read = {name: value for name, value in facts.items() if name in names_read}
-    # Of a pull request, also drop the unread fields that an edit can change. All fields are kept if the template uses
-    # the whole value, as `{{ .git.pull_request }}` does. A mere test, `{% if .git.pull_request %}`, does not count.
-    uses_without_field = paths.count((_PULL_REQUEST,))  # includes the mere tests
-    mere_tests = _count_tests_of_pull_request(segments, trees)
-    is_whole = uses_without_field > mere_tests
-    pull = read.get(_PULL_REQUEST)
-    if isinstance(pull, dict) and not is_whole:
-        unread = {name for name in _CHANGING if (_PULL_REQUEST, name) not in paths}
-        read[_PULL_REQUEST] = {name: value for name, value in pull.items() if name not in unread}
-    return read
+    names = {field[0] for field in fields}
+    values = {name: value for name, value in facts.items() if name in names}
+    # `{{ .git.pull_request }}` uses the whole value, whereas `{% if .git.pull_request %}` only tests that it exists.
+    uses_whole_pull = fields.count((_PULL_REQUEST,)) > _count_tests_of_pull_request(segments)
+    pull = values.get(_PULL_REQUEST)
+    if isinstance(pull, dict) and not uses_whole_pull:
+        unread = {name for name in _EDITABLE_FIELDS if (_PULL_REQUEST, name) not in fields}
+        values[_PULL_REQUEST] = {name: value for name, value in pull.items() if name not in unread}
+    return values
 
 
 def _git_field_of(path: tuple[str, ...]) -> tuple[str, ...]:
@@ -116,14 +185,17 @@ def _git_field_of(path: tuple[str, ...]) -> tuple[str, ...]:
     return path[1:3]
 
 
-def _count_tests_of_pull_request(segments: Sequence[Segment], trees: Sequence[nodes.Node]) -> int:
-    """Count how often `trees`, the expressions of a template, only test whether `.git.pull_request` is true."""
-    printed = {id(one.tree) for one in printed_in(segments)}
+def _count_tests_of_pull_request(segments: Sequence[Segment]) -> int:
+    """Count how often a template only tests whether `.git.pull_request` is true."""
+    printed_trees = {id(expression.tree) for expression in printed_in(segments)}
     count = 0
-    for tree in trees:
-        is_condition = id(tree) not in printed  # an expression that is not printed is the condition of an `if`
-        count += list(_tested_by(tree, is_tested=is_condition)).count((GIT, _PULL_REQUEST))
+    for expression in expressions_in(segments):
+        is_condition = id(expression.tree) not in printed_trees  # what is not printed is the condition of an `if`
+        count += list(paths_only_tested(GIT, expression.tree, is_tested=is_condition)).count((GIT, _PULL_REQUEST))
     return count
+
+
+# --- free text ---
 
 
 def free_texts_in(
@@ -134,14 +206,15 @@ def free_texts_in(
     These are free-text fields of `.git`, such as the commit message, and parameters derived from them. Values that are
     only compared are ignored. With `trusts_quoting`, an expression that ends in a shell-quoting filter is ignored too.
     """
-    for one in printed_in(segments):
-        if not (trusts_quoting and _is_quoted(one.tree)):
-            yield from (path for path in _printed_by(one.tree) if _is_free_text(path, scope))
+    for expression in printed_in(segments):
+        if trusts_quoting and is_quoted(expression.tree):
+            continue
+        yield from (path for path in paths_in_result(expression.tree) if _is_free_text(path, scope))
 
 
 def paths_printed_in(segments: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
     """Yield each value that can appear in a template's output, as a tuple of names such as ("git", "branch")."""
-    return (path for one in printed_in(segments) for path in _printed_by(one.tree))
+    return (path for expression in printed_in(segments) for path in paths_in_result(expression.tree))
 
 
 def names_printed_by(expression: Expression, *, but_quoted: bool = False) -> list[str]:
@@ -149,8 +222,8 @@ def names_printed_by(expression: Expression, *, but_quoted: bool = False) -> lis
 
     With `but_quoted`, omit uses that pass through the shell-quoting filter `q`.
     """
-    trees = _unquoted_parts(expression.tree) if but_quoted else [expression.tree]
-    return sorted({path[0] for tree in trees for path in _printed_by(tree)})
+    trees = unquoted_operands(expression.tree) if but_quoted else [expression.tree]
+    return sorted({path[0] for tree in trees for path in paths_in_result(tree)})
 
 
 def how_scripts_read_text(path: tuple[str, ...]) -> str:
@@ -170,136 +243,7 @@ def how_scripts_read_text(path: tuple[str, ...]) -> str:
     return f"write env: {{{variable}: '{{{{ .{dotted} }}}}'}}, and read \"${variable}\""
 
 
-def _values_of(git: GitFacts) -> dict[str, Value]:
-    texts = {
-        "repository": git.repository,
-        "event": str(git.event),
-        "branch": git.branch,
-        "tag": git.tag,
-        "ref": git.ref,
-        "default_branch": git.default_branch,
-        "commit": git.commit,
-        "short_commit": git.commit[:_SHORT_COMMIT_CHARS],
-        "message": git.message,
-        "author": git.author,
-        "sender": git.sender,
-        "url": git.url,
-        "commit_url": git.commit_url,
-    }
-    pull: Value = False if git.pull_request is None else _values_of_pull(git.pull_request, git.event)
-    return _without_nuls(texts) | {_PULL_REQUEST: pull}
-
-
-def _values_of_pull(about: PullRequest, event: GitEvent) -> dict[str, Value]:
-    texts = {"title": about.title, "author": about.author, "branch": about.branch, "base": about.base, "url": about.url}
-    values = {"number": about.number, **_without_nuls(texts), "is_fork": about.is_fork, "is_merged": about.is_merged}
-    # A push sees no labels and no draft state. Editing a pull request does not repeat the run of a push, so a result
-    # that depended on them would become stale.
-    is_push = event is GitEvent.PUSH
-    labels: list[Value] = [] if is_push else [one.replace("\0", "") for one in about.labels]
-    values |= {"is_draft": about.is_draft and not is_push, "labels": labels}
-    # An unknown base commit is omitted, so that a template that reads it fails. If it were "", a step that runs
-    # `git diff` against it would find no change, and would pass without checking anything. The exception is a closed
-    # pull request, whose base commit is documented to be "".
-    is_known = about.base_commit or event is GitEvent.PULL_REQUEST_CLOSED
-    return values | {"base_commit": about.base_commit} if is_known else values
-
-
-def _without_nuls(texts: dict[str, str]) -> dict[str, Value]:
-    return {name: text.replace("\0", "") for name, text in texts.items()}
-
-
-def expressions_in(segments: Sequence[Segment]) -> Iterator[Expression]:
-    """Yield the expressions that a template prints or tests, in all of its branches."""
-    for segment in segments:
-        if isinstance(segment, Expression):
-            yield segment
-        elif isinstance(segment, Branching):
-            for condition, body in segment.branches:
-                if condition is not None:
-                    yield condition
-                yield from expressions_in(body)
-
-
 def _is_free_text(path: tuple[str, ...], scope: Scope) -> bool:
     if path[0] == GIT:
         return path[1:] not in _SAFE_FIELDS
     return path[0] in scope.entries and scope.entries[path[0]].is_free_text
-
-
-def _is_quoted(tree: nodes.Node) -> bool:
-    from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
-
-    return isinstance(tree, nodes.Filter) and tree.name in _QUOTING
-
-
-def _unquoted_parts(tree: nodes.Node) -> list[nodes.Node]:
-    """Split an expression into the operands that can form its result, and omit those that end in a quoting filter."""
-    from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
-
-    if isinstance(tree, nodes.CondExpr | nodes.Concat | nodes.And | nodes.Or):
-        return [part for one in tree.iter_child_nodes(exclude=("test",)) for part in _unquoted_parts(one)]
-    return [] if _is_quoted(tree) else [tree]
-
-
-def _tested_by(tree: nodes.Node, *, is_tested: bool) -> Iterator[tuple[str, ...]]:
-    """Yield each reference to `.git` that is only tested for truth, as in `.git.pull_request and …`.
-
-    `is_tested` says whether `tree` itself is only tested, like the condition of an `if`.
-    """
-    from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
-
-    from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - as above
-
-    if is_path(tree):
-        if is_tested:
-            yield from paths_of({GIT}, tree)
-        return
-    test = None  # the operand that is only tested: `a` in `a and b`, and in `b if a else c`
-    if isinstance(tree, nodes.And):
-        test = tree.left
-    elif isinstance(tree, nodes.CondExpr):
-        test = tree.test
-    # The operand of `not` is always only tested. Both operands of `and` and `or` are only tested if the result is.
-    are_all_tested = isinstance(tree, nodes.Not) or (is_tested and isinstance(tree, nodes.And | nodes.Or))
-    for part in tree.iter_child_nodes():
-        yield from _tested_by(part, is_tested=are_all_tested or part is test)
-
-
-def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
-    """Yield each value that can end up in an expression's result, as a tuple of names such as ("git", "branch").
-
-    Values that are only compared or tested are omitted.
-    """
-    from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
-
-    from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - as above
-
-    match tree:
-        case nodes.Compare() | nodes.Test() | nodes.Not():
-            return
-        case nodes.Filter() if tree.name in _TO_NUMBERS:
-            return
-        case nodes.CondExpr():
-            parts: list[nodes.Node] = [one for one in (tree.expr1, tree.expr2) if one is not None]
-        case _ if is_path(tree):
-            root_names = {one.name for one in (tree, *tree.find_all(nodes.Name)) if isinstance(one, nodes.Name)}
-            yield from paths_of(root_names, tree)
-            return
-        case nodes.Getitem():  # in `a[b]`, `b` only selects an item
-            parts = [tree.node]
-        case _:
-            parts = list(tree.iter_child_nodes())
-    for part in parts:
-        yield from _printed_by(part)
-
-
-#: A sample with every field that `.git` can have.
-_ALL_FIELDS: Final = _values_of(
-    GitFacts(
-        repository="",
-        event=GitEvent.PUSH,
-        commit="",
-        pull_request=PullRequest(number=0, branch="", base="", base_commit="0"),
-    )
-)

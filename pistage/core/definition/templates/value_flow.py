@@ -1,0 +1,84 @@
+"""Finds out from an expression's Jinja syntax tree which values can reach its result, and which are only tested.
+
+In `.git.tag if .release else 'none'`, the value `.git.tag` can reach the result, and `.release` is only tested. A value
+is given as a path, such as ("git", "tag").
+
+Jinja2 is imported inside the functions, because a file without templates does not need it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from jinja2 import nodes
+
+_NUMERIC_FILTERS: Final = frozenset({"length", "count", "int", "float"})  # no text passes through these
+_QUOTING_FILTERS: Final = frozenset({"q", "quote"})
+
+
+def paths_in_result(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
+    """Yield each value that can end up in an expression's result. Values that are only compared or tested cannot."""
+    from jinja2 import nodes  # noqa: PLC0415 - see the module's docstring
+
+    from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - imports Jinja2
+
+    match tree:
+        case nodes.Compare() | nodes.Test() | nodes.Not():
+            return
+        case nodes.Filter() if tree.name in _NUMERIC_FILTERS:
+            return
+        case nodes.CondExpr():
+            operands: list[nodes.Node] = [branch for branch in (tree.expr1, tree.expr2) if branch is not None]
+        case _ if is_path(tree):
+            root_names = {node.name for node in (tree, *tree.find_all(nodes.Name)) if isinstance(node, nodes.Name)}
+            yield from paths_of(root_names, tree)
+            return
+        case nodes.Getitem():  # in `a[b]`, `b` only selects an item
+            operands = [tree.node]
+        case _:
+            operands = list(tree.iter_child_nodes())
+    for operand in operands:
+        yield from paths_in_result(operand)
+
+
+def paths_only_tested(root: str, tree: nodes.Node, *, is_tested: bool) -> Iterator[tuple[str, ...]]:
+    """Yield each value below the name `root` that is only tested for truth, as in `.git.pull_request and …`.
+
+    `is_tested` says whether `tree` itself is only tested, like the condition of an `if`.
+    """
+    from jinja2 import nodes  # noqa: PLC0415 - see the module's docstring
+
+    from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - imports Jinja2
+
+    if is_path(tree):
+        if is_tested:
+            yield from paths_of({root}, tree)
+        return
+    condition = None  # the operand that is only tested: `a` in `a and b`, and in `b if a else c`
+    if isinstance(tree, nodes.And):
+        condition = tree.left
+    elif isinstance(tree, nodes.CondExpr):
+        condition = tree.test
+    # The operand of `not` is always only tested. Both operands of `and` and `or` are only tested if the result is.
+    are_all_tested = isinstance(tree, nodes.Not) or (is_tested and isinstance(tree, nodes.And | nodes.Or))
+    for operand in tree.iter_child_nodes():
+        yield from paths_only_tested(root, operand, is_tested=are_all_tested or operand is condition)
+
+
+def is_quoted(tree: nodes.Node) -> bool:
+    """Return whether an expression ends in a shell-quoting filter."""
+    from jinja2 import nodes  # noqa: PLC0415 - see the module's docstring
+
+    return isinstance(tree, nodes.Filter) and tree.name in _QUOTING_FILTERS
+
+
+def unquoted_operands(tree: nodes.Node) -> list[nodes.Node]:
+    """Split an expression into the operands that can form its result, and omit those that end in a quoting filter."""
+    from jinja2 import nodes  # noqa: PLC0415 - see the module's docstring
+
+    if isinstance(tree, nodes.CondExpr | nodes.Concat | nodes.And | nodes.Or):
+        children = tree.iter_child_nodes(exclude=("test",))
+        return [operand for child in children for operand in unquoted_operands(child)]
+    return [] if is_quoted(tree) else [tree]

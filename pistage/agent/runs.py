@@ -1,4 +1,14 @@
-"""Tracks the runs that have resources on this machine, and removes those resources when a run finishes."""
+"""Removes a run's networks and volumes from this machine when the run has finished.
+
+Attempts of one run share these resources, so the agent keeps them until the leader says that the run is over. It learns
+that in three ways:
+
+- The leader reports that one run has finished (`end`).
+- After each connection, the leader lists the active runs. Every other known run has finished (`tidy`).
+- Once for each cluster, the runtime searches for resources of runs that this process does not know (`sweep`).
+
+If the cluster was restored from a backup, the last two wait until an administrator has confirmed the restore.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +27,10 @@ _ASK_AGAIN_S: Final = 60.0
 
 
 class LocalRuns:
-    """Tracks the runs that use this machine, and removes a run's networks and volumes when the run ends.
+    """The runs that use this machine. Only the cluster that owns their resources can trigger the removal.
 
-    Only the cluster that owns the resources can trigger their removal. If that cluster was restored from a backup,
-    removal waits until the restore is confirmed. `calls` is the HTTP client for asking the masters about that
-    confirmation.
-
-    Resources are removed in three ways:
-
-    - `end` handles one run that the leader has reported as finished.
-    - `tidy` catches up after each connection, by ending the known runs that are no longer active.
-    - `sweep` has the runtime search for resources of unknown runs. `tidy` starts it once for each cluster.
-
-    The callback `held` returns the assignments of the attempts that are still on this agent.
+    `held` returns the assignments of the attempts that are still on this agent. `calls` is the HTTP client for asking
+    the masters about a restore.
     """
 
     def __init__(
@@ -40,32 +41,33 @@ class LocalRuns:
         calls: MasterCalls | None = None,
     ) -> None:
         self._runtime = runtime
-        self._held = held
+        self._current_assignments = held
         self._run_in_background = run_in_background
         self._calls = calls
         self._cluster_id = ""  # set by the most recent session
-        self._is_swept = False  # whether the sweep for this cluster's leftovers has been started
-        self._is_tidying = False  # whether `_tidy` is still waiting until removal is safe
-        self._live: set[str] = set()  # active runs: from the last welcome and later assignments
-        self._without_volumes: set[str] = set()  # runs known to have no volumes here
-        self._runs: set[str] = set()  # runs, active or finished, whose resources have not been removed yet
-        self._ended: set[str] = set()  # finished runs that still have attempts here
-        self._released = asyncio.Event()
+        self._has_started_sweep = False  # for that cluster
+        self._is_checking_restore = False  # a background task is waiting until removal is safe
+        # A run is in `_unreleased` until its resources have been removed. The other sets of run ids say more about it.
+        self._unreleased: set[str] = set()
+        self._active: set[str] = set()  # listed in the last welcome, or assigned since then
+        self._without_volumes: set[str] = set()  # known to have no volumes here
+        self._awaiting_attempts: set[str] = set()  # finished, but some of their attempts are still here
+        self._run_released = asyncio.Event()
 
     @property
     def has_any(self) -> bool:
-        return bool(self._runs or self._live)
+        return bool(self._unreleased or self._active)
 
     def is_bound(self, run_id: str) -> bool:
         """Return whether a run is in progress and may have volumes or networks on this machine.
 
         Those volumes and networks are freed only when the run finishes.
         """
-        return run_id in self._live and run_id not in self._without_volumes
+        return run_id in self._active and run_id not in self._without_volumes
 
     def note_assigned(self, run_id: str) -> None:
         """Record an assignment. A run that is new here has no volumes until one of its attempts begins."""
-        if run_id not in self._live:
+        if run_id not in self._active:
             self._without_volumes.add(run_id)
         self.add((run_id,))
 
@@ -83,16 +85,16 @@ class LocalRuns:
         """Record that these runs are in progress and may have networks or volumes on this machine, which must be
         removed when they finish.
         """
-        known = set(run_ids)
-        self._runs |= known
-        self._live |= known
+        new_runs = set(run_ids)
+        self._unreleased |= new_runs
+        self._active |= new_runs
 
     def refuse_other_cluster(self, cluster_id: str) -> None:
         """Raise PistageError `conflict` if the agent still has attempts from a cluster other than `cluster_id`.
 
         This protects those attempts, which registering with the new cluster would discard.
         """
-        other = next((one.cluster_id for one in self._held() if one.cluster_id != cluster_id), None)
+        other = next((one.cluster_id for one in self._current_assignments() if one.cluster_id != cluster_id), None)
         if other:
             raise PistageError(
                 Code.CONFLICT,
@@ -109,36 +111,79 @@ class LocalRuns:
         `attempts` has the ids of the agent's current attempts, whose resources are not removed. The collection must
         stay up to date during the removal, so do not pass a copy.
         """
-        self._live = set(welcome.live_runs)
+        self._active = set(welcome.live_runs)
         if welcome.cluster_id != self._cluster_id:
             self._cluster_id = welcome.cluster_id
-            self._is_swept = False
+            self._has_started_sweep = False
             # If the agent reconnects to the previous cluster, a sweep finds that cluster's runs again.
-            self._runs = set(self._live)
-        finished_runs = self._runs - self._live
-        needs_tidying = not self._is_swept or bool(finished_runs)
-        if needs_tidying and not self._is_tidying:
-            self._is_tidying = True
-            self._run_in_background(self._tidy(attempts))
+            self._unreleased = set(self._active)
+        finished_runs = self._unreleased - self._active
+        needs_tidying = not self._has_started_sweep or bool(finished_runs)
+        if needs_tidying and not self._is_checking_restore:
+            self._is_checking_restore = True
+            self._run_in_background(self._tidy_when_safe(attempts))
 
-    async def _tidy(self, attempts: Collection[str]) -> None:
+    def end(self, run_id: str) -> None:
+        """Record that a run has finished, and remove its networks and volumes from this machine as soon as none of its
+        attempts remain here.
+        """
+        self._awaiting_attempts.add(run_id)
+        self.release_if_free(run_id)
+
+    def end_others(self, live: Collection[str]) -> None:
+        """Treat every run on this machine as finished unless its id is in `live`, so that its resources are removed.
+
+        This is needed because the message that a run has finished can be lost when a master fails or the agent is
+        disconnected.
+        """
+        for run_id in self._unreleased - set(live):
+            self.end(run_id)
+
+    def release_if_free(self, run_id: str) -> None:
+        """Start removing a run's networks and volumes from this machine, if the run has finished and none of its
+        attempts remain here.
+        """
+        if run_id in self._awaiting_attempts and all(assign.run_id != run_id for assign in self._current_assignments()):
+            self._awaiting_attempts.discard(run_id)
+            self._run_in_background(self._release(run_id))
+
+    async def sweep(self, cluster_id: str, attempts: Collection[str]) -> None:
+        """Remove leftover containers, networks and volumes that earlier agent processes created.
+
+        Resources of current attempts and runs are not removed. `attempts` has the ids of the current attempts, and must
+        stay up to date during the call. With a copy, an attempt that arrives meanwhile would be mistaken for a
+        leftover.
+        """
+        runs = self._unreleased  # keep using this cluster's set if the agent connects to another one meanwhile
+        await retry_until_done(lambda: self._runtime.sweep(cluster_id, attempts, runs), "sweep")
+
+    async def until_released(self, is_idle: Callable[[], bool]) -> None:
+        """Wait until the networks and volumes of all runs have been removed from this machine.
+
+        The wait ends early if the callback `is_idle` returns False, meaning that the agent still has work.
+        """
+        while self._unreleased and is_idle():
+            self._run_released.clear()
+            await self._run_released.wait()
+
+    async def _tidy_when_safe(self, attempts: Collection[str]) -> None:
         """Wait until the cluster has no unconfirmed restore, then remove the resources of finished runs."""
         await self._wait_until_removal_is_safe()
-        self._is_tidying = False
-        self.end_others(self._live)
-        if not self._is_swept:
-            self._is_swept = True
-            self._runs |= self._live  # the sweep spares only `_runs`, and a later welcome may have listed more runs
+        self._is_checking_restore = False
+        self.end_others(self._active)
+        if not self._has_started_sweep:
+            self._has_started_sweep = True
+            self._unreleased |= self._active  # the sweep spares only these, and a welcome may have added some
             await self.sweep(self._cluster_id, attempts)
 
     async def _wait_until_removal_is_safe(self) -> None:
         while True:
-            live_before = self._live
+            active_before = self._active
             if await self._may_have_unconfirmed_restore():
                 await asyncio.sleep(_ASK_AGAIN_S)
                 continue
             # `tidy` replaces the set on every new connection. An answer from before a reconnection may be outdated.
-            has_reconnected = self._live is not live_before
+            has_reconnected = self._active is not active_before
             if not has_reconnected:
                 return
 
@@ -149,52 +194,9 @@ class LocalRuns:
         except PistageError as refusal:
             return refusal.code is not Code.NOT_FOUND  # masters of earlier versions have no such route
 
-    def end(self, run_id: str) -> None:
-        """Record that a run has finished, and remove its networks and volumes from this machine as soon as none of its
-        attempts remain here.
-        """
-        self._ended.add(run_id)
-        self.release_if_free(run_id)
-
-    def end_others(self, live: Collection[str]) -> None:
-        """Treat every run on this machine as finished unless its id is in `live`, so that its resources are removed.
-
-        This is needed because the message that a run has finished can be lost when a master fails or the agent is
-        disconnected.
-        """
-        for run_id in self._runs - set(live):
-            self.end(run_id)
-
-    def release_if_free(self, run_id: str) -> None:
-        """Start removing a run's networks and volumes from this machine, if the run has finished and none of its
-        attempts remain here.
-        """
-        if run_id in self._ended and all(assign.run_id != run_id for assign in self._held()):
-            self._ended.discard(run_id)
-            self._run_in_background(self._release(run_id))
-
-    async def sweep(self, cluster_id: str, attempts: Collection[str]) -> None:
-        """Remove leftover containers, networks and volumes that earlier agent processes created.
-
-        Resources of current attempts and runs are not removed. `attempts` has the ids of the current attempts, and must
-        stay up to date during the call. With a copy, an attempt that arrives meanwhile would be mistaken for a
-        leftover.
-        """
-        runs = self._runs  # keep using this cluster's set if the agent connects to another one meanwhile
-        await retry_until_done(lambda: self._runtime.sweep(cluster_id, attempts, runs), "sweep")
-
-    async def until_released(self, is_idle: Callable[[], bool]) -> None:
-        """Wait until the networks and volumes of all runs have been removed from this machine.
-
-        The wait ends early if the callback `is_idle` returns False, meaning that the agent still has work.
-        """
-        while self._runs and is_idle():
-            self._released.clear()
-            await self._released.wait()
-
     async def _release(self, run_id: str) -> None:
         await retry_until_done(lambda: self._runtime.release(run_id), f"run={run_id} release")
-        self._runs.discard(run_id)
-        self._live.discard(run_id)
+        self._unreleased.discard(run_id)
+        self._active.discard(run_id)
         self._without_volumes.discard(run_id)
-        self._released.set()
+        self._run_released.set()

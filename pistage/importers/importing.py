@@ -7,7 +7,7 @@ collects everything else about one source file: the remarks, the secrets, and th
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Final
 
@@ -16,7 +16,7 @@ from pistage.core.definition.other_tools.documents import OtherTool, tool_of
 from pistage.core.definition.planner.planning import lint_pipeline
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.repositories.commits import Commit
-from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, shortened
+from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, shortened
 from pistage.errors import Code, PistageError
 from pistage.importers.conversion import (
     CALLED,
@@ -91,27 +91,33 @@ def import_foreign_file(
     if is_crontab(text):
         return _import_crontab(text, origin, machine)
     conversion = Conversion(read, origin=origin, image=image)
-    try:
-        root = read_gitlab(text, conversion)  # the tool is not known yet, and GitLab's rules are the more lenient ones
-        tool = tool_of(root)
-        if tool is OtherTool.GITHUB:  # read it again by stricter rules, because GitHub refuses repeated keys
-            root = read_foreign(text)
-    except NotConvertedError as error:
-        raise PistageError(Code.INVALID, f"{origin} cannot be read: {error}") from None
-    # A file with `include` counts as GitLab's even if it was not recognized, since its jobs may all be in other files.
-    if tool is not OtherTool.GITHUB and tool is not OtherTool.GITLAB and "include" not in root.entries:
-        message = f"{origin} is not a GitHub Actions workflow, a GitLab CI pipeline or a crontab"
-        raise PistageError(Code.INVALID, message, hint="for other tools, pistage lint FILE lists the changes needed")
-    converter = converted_workflow if tool is OtherTool.GITHUB else converted_pipeline
+    root, is_github = _read_yaml(text, origin, conversion)
+    converter = converted_workflow if is_github else converted_pipeline
     draft = draft_by(converter, root, conversion)  # a failure of the converter becomes a `todo`
     if conversion.is_dropped:
         notes = tuple(one for one in conversion.remarks if one.kind == "dropped")
         return [ImportedFile(name="", text="", remarks=notes, secrets=(), is_only_called=conversion.is_only_called)]
-    if tool is not OtherTool.GITHUB:
-        return [_checked("", draft, conversion, origin)]
-    called: dict[str, ImportedFile] = {}
-    top_level = _with_calls("", draft, conversion, called, is_free)  # fills in `called`
-    return [top_level, *called.values()]
+    if not is_github:
+        return [_write_file("", draft, conversion, origin)]
+    workflows = _WorkflowFiles(is_free)
+    top_level = workflows.write("", draft, conversion)
+    return [top_level, *workflows.called.values()]
+
+
+def _read_yaml(text: str, origin: str, conversion: Conversion) -> tuple[MapNode, bool]:
+    """Parse a file of GitHub Actions or GitLab CI. Return its root, and whether it is GitHub's."""
+    try:
+        root = read_gitlab(text, conversion)  # the tool is not known yet, and GitLab's rules are the more lenient ones
+        tool = tool_of(root)
+        if tool is OtherTool.GITHUB:  # read it again by stricter rules, because GitHub refuses repeated keys
+            return read_foreign(text), True
+    except NotConvertedError as error:
+        raise PistageError(Code.INVALID, f"{origin} cannot be read: {error}") from None
+    # A file with `include` counts as GitLab's even if it was not recognized, since its jobs may all be in other files.
+    if tool is OtherTool.GITLAB or "include" in root.entries:
+        return root, False
+    message = f"{origin} is not a GitHub Actions workflow, a GitLab CI pipeline or a crontab"
+    raise PistageError(Code.INVALID, message, hint="for other tools, pistage lint FILE lists the changes needed")
 
 
 def _has_only_comments(text: str) -> bool:
@@ -121,54 +127,63 @@ def _has_only_comments(text: str) -> bool:
 
 def _import_crontab(text: str, origin: str, machine: CronMachine) -> list[ImportedFile]:
     """Convert each entry of a crontab to a file. A name that is already taken gets a number."""
-    made = []
+    files = []
     names = set[str]()
     for draft, conversion in converted_crontab(text, machine):
         if draft["name"] in names:
             draft["name"] += f"-{len(names) + 1}"
         names.add(draft["name"])
-        made.append(_checked(draft["name"], draft, conversion, origin))
-    return made
+        files.append(_write_file(draft["name"], draft, conversion, origin))
+    return files
 
 
-def _with_calls(
-    name: str,
-    draft: Draft,
-    conversion: Conversion,
-    called: dict[str, ImportedFile],
-    is_free: Callable[[ImportedFile], bool],
-) -> ImportedFile:
-    """Turn a converted workflow into a file. Add the files that it calls to `called`, once for each content.
+class _WorkflowFiles:
+    """Turns a converted GitHub workflow into a file, and collects the files of the workflows that it calls.
 
-    `name` is empty for the top-level workflow, and `lib/STEM` for a called one. A `call` is relative to the calling
-    file, so it is `./lib/STEM.yaml` in the top-level workflow and `./STEM.yaml` in a called one.
-
-    `CALLED` is the directory `lib`. `conversion.called` has the converted workflow that each task calls, by task name.
-    `called` collects the finished files of the whole import, by file name.
+    The top-level workflow has the name "". A called one is named `lib/STEM`, where `lib` is the directory `CALLED`.
     """
-    for task, (callee_draft, callee) in conversion.called.items():
-        file_name = callee.origin.rpartition("/")[2]
+
+    def __init__(self, is_free: Callable[[ImportedFile], bool]) -> None:
+        self._is_free = is_free
+        self.called: dict[str, ImportedFile] = {}  # by name
+
+    def write(self, name: str, draft: Draft, conversion: Conversion) -> ImportedFile:
+        """Return the file of one workflow, after adding the files that it calls to `called`."""
+        for task, (callee_draft, callee_conversion) in conversion.called.items():
+            callee = self._add_called(callee_draft, callee_conversion)
+            if task in draft.get("tasks", ()):
+                # A `call` is relative to the calling file: `./lib/STEM.yaml` at the top level, `./STEM.yaml` in `lib`.
+                relative_name = callee.name.removeprefix(f"{CALLED}/") if name else callee.name
+                draft["tasks"][task]["call"] = f"./{relative_name}.yaml"
+        commit = self._commit_for_lint(name)
+        actions = _actions_to_replace(conversion)
+        return replace(_write_file(name, draft, conversion, conversion.origin, commit), actions=actions)
+
+    def _add_called(self, draft: Draft, conversion: Conversion) -> ImportedFile:
+        """Add the file of a called workflow, and return it. Its name gets a number if other content has that name."""
+        file_name = conversion.origin.rpartition("/")[2]
         stem = re.sub(r"[^\w.-]", "-", file_name.rpartition(".")[0], flags=re.ASCII)
-        converted = _with_calls(f"{CALLED}/{stem}", callee_draft, callee, called, is_free)
-        file = _with_free_name(replace(converted, source=callee.origin), called, is_free)
-        called[file.name] = file
-        if task in draft.get("tasks", ()):
-            relative_name = file.name.removeprefix(f"{CALLED}/") if name else file.name
-            draft["tasks"][task]["call"] = f"./{relative_name}.yaml"
-    commit = _commit_for_lint(name, called)
-    actions = _actions_to_replace(conversion)
-    return replace(_checked(name, draft, conversion, conversion.origin, commit), actions=actions)
+        name = f"{CALLED}/{stem}"
+        file = replace(self.write(name, draft, conversion), source=conversion.origin)
+        numbers = count(2)
+        while not self._can_add(file):
+            file = replace(file, name=f"{name}-{next(numbers)}")
+        self.called[file.name] = file
+        return file
 
+    def _can_add(self, file: ImportedFile) -> bool:
+        has_other_content = file.name in self.called and self.called[file.name].text != file.text
+        return not has_other_content and self._is_free(file)
 
-def _commit_for_lint(name: str, called: dict[str, ImportedFile]) -> Commit | None:
-    """Make up a commit with the `called` files, because the linter resolves each `call` in a commit.
+    def _commit_for_lint(self, name: str) -> Commit | None:
+        """Make up a commit with the called files, because the linter resolves each `call` in a commit.
 
-    Return None for a top-level workflow that calls nothing, which is checked without a commit.
-    """
-    files = {f".pistage/{one.name}.yaml": one.text.encode() for one in called.values()}
-    checked_path = f".pistage/{name}-.yaml"  # a placeholder: only its directory matters, as the base of each `call`
-    git = GitFacts(repository="", event=GitEvent.PUSH, commit="", file=checked_path)
-    return Commit(git=git, files=files) if name or files else None
+        Return None for a top-level workflow that calls nothing, which is checked without a commit.
+        """
+        files = {f".pistage/{file.name}.yaml": file.text.encode() for file in self.called.values()}
+        checked_path = f".pistage/{name}-.yaml"  # a placeholder: only its directory matters, as the base of each `call`
+        git = GitFacts(repository="", event=GitEvent.PUSH, commit="", file=checked_path)
+        return Commit(git=git, files=files) if name or files else None
 
 
 def _actions_to_replace(conversion: Conversion) -> tuple[str, ...]:
@@ -178,50 +193,55 @@ def _actions_to_replace(conversion: Conversion) -> tuple[str, ...]:
     return tuple(sorted({found[1] for found in matches if found}))
 
 
-def _with_free_name(
-    file: ImportedFile, called: dict[str, ImportedFile], is_free: Callable[[ImportedFile], bool]
-) -> ImportedFile:
-    """Add a number to the name of `file` if other content has that name."""
-    candidate = file
-    numbers = count(2)
-    while True:
-        is_taken = candidate.name in called and called[candidate.name].text != candidate.text
-        if not is_taken and is_free(candidate):
-            return candidate
-        candidate = replace(file, name=f"{file.name}-{next(numbers)}")
-
-
-def _checked(
+def _write_file(
     name: str, draft: Draft, conversion: Conversion, origin: str, commit: Commit | None = None
 ) -> ImportedFile:
-    """Turn the result of an import into a pipeline file, with the conversion remarks as comments at the top.
-
-    The result is linted first, and the errors are added to its `todo` key for the user to fix.
-    """
+    """Turn a draft into a pipeline file. Its lint errors become todos, and other remarks become comments at the top."""
     file_name = origin.rpartition("/")[2]
     stem = file_name.partition(".")[0]
     draft.setdefault("name", shortened(stem) or "CI")
-    lint = lint_pipeline(yaml_of(draft, comments=[]), actions=None, commit=commit)
-    errors = [one for one in lint.errors if one.code != "todo"]
-    # Remove duplicate remarks. A dict keeps the last value of a key, so reversing makes it keep the earliest remark.
-    notes = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())
-    for error in errors[:_LINT_TODOS_MAX]:
-        message = f"{error.path or 'the result'}: {error.message}" + (f" ({error.hint})" if error.hint else "")
-        notes.append(ConversionRemark(kind="todo", at=NOT_IN_THE_DOCUMENT, message=message))
+    lint_messages = _lint_messages(draft, commit)
+    remarks = _without_duplicates(conversion.remarks)
+    for message in lint_messages:
+        remarks.append(ConversionRemark(kind="todo", at=NOT_IN_THE_DOCUMENT, message=message))
         draft.setdefault("todo", []).append(message)
-    notes.sort(key=lambda one: (one.kind != "todo", one.kind, one.at.line))  # todos first
+    remarks.sort(key=lambda remark: (remark.kind != "todo", remark.kind, remark.at.line))  # todos first
     comments = [f"Converted from {origin} by pistage import."]
-    comments += (f"{one.kind.capitalize()}: {one.message}" for one in notes if one.kind != "todo")
-    tasks = draft.get("tasks", {}).values()
-    needed = {
-        "allow_build": any(step.get("build") for task in tasks for step in task.get("steps", ())),
-        "allow_docker": any(one.get("docker") for one in (draft, *tasks)),
-    }
+    comments += (f"{remark.kind.capitalize()}: {remark.message}" for remark in remarks if remark.kind != "todo")
     return ImportedFile(
         name=name,
         text=yaml_of(draft, comments),
-        remarks=tuple(notes),
+        remarks=tuple(remarks),
         secrets=tuple(conversion.secrets),
         variables=tuple(conversion.variables),
-        permissions=tuple(setting for setting, is_needed in needed.items() if is_needed),
+        permissions=_agent_permissions(draft),
     )
+
+
+def _lint_messages(draft: Draft, commit: Commit | None) -> list[str]:
+    """Lint a draft, and describe its first errors, apart from the todos that it already has."""
+    lint = lint_pipeline(yaml_of(draft, comments=[]), actions=None, commit=commit)
+    errors = [error for error in lint.errors if error.code != "todo"]
+    messages = []
+    for error in errors[:_LINT_TODOS_MAX]:
+        hint = f" ({error.hint})" if error.hint else ""
+        messages.append(f"{error.path or 'the result'}: {error.message}{hint}")
+    return messages
+
+
+def _without_duplicates(remarks: Sequence[ConversionRemark]) -> list[ConversionRemark]:
+    """Return the earliest remark for each kind and message."""
+    # A dict keeps the last value of a key, so the remarks are reversed.
+    earliest = {(remark.kind, remark.message): remark for remark in reversed(remarks)}
+    return list(earliest.values())
+
+
+def _agent_permissions(draft: Draft) -> tuple[str, ...]:
+    """Return the settings that an agent must have to run the pipeline."""
+    tasks = draft.get("tasks", {}).values()
+    permissions = []
+    if any(step.get("build") for task in tasks for step in task.get("steps", ())):
+        permissions.append("allow_build")
+    if any(level.get("docker") for level in (draft, *tasks)):
+        permissions.append("allow_docker")
+    return tuple(permissions)

@@ -1,6 +1,7 @@
 """Adds `--project` to the `pistage` commands that hints suggest, and adapts their quotes, so that they work as printed.
 
-Only the CLI knows the user's default project and system, so the masters' hints need not consider them.
+For example, "see pistage repo show app" becomes "see pistage repo show --project shop app". Only the CLI knows the
+user's default project and system, so the masters' hints need not consider them.
 """
 
 from __future__ import annotations
@@ -19,14 +20,15 @@ from pistage.platforms import IS_WINDOWS
 _CHOSEN: Final[ContextVar[tuple[str, click.Context] | None]] = ContextVar("chosen_project", default=None)
 #: Commands that take connection options, but work on the whole cluster or this machine.
 _OUTSIDE_PROJECTS: Final = "agent cluster config dev doctor invitation login logout project queue token user"
-#: Matches a suggested `pistage` command in a message. `pistage` directly after a quotation mark is a quoted name, so it
-#: does not match. The command's clause ends at a backtick, a semicolon, a newline or the next `pistage`.
-#: The groups are named below, with their values for "pistage repo rm x; or …". The last two are in a lookahead, so the
-#: match itself ends after the name.
-_COMMAND: Final = r"(?<![\w'\"/.-])pistage ([a-z]+)(?=( [a-z-]+)?((?:(?!pistage )[^`;\n])*))"
-_NAME_GROUP: Final = 1  # "repo"
-_SUBCOMMAND_GROUP: Final = 2  # " rm"
-_REST_GROUP: Final = 3  # " x"
+#: Matches a suggested command. The comments show the parts of "pistage repo rm x; or …".
+_COMMAND: Final = (
+    r"(?<![\w'\"/.-])"  # not within a word, a path or a quoted name
+    r"pistage (?P<name>[a-z]+)"  # "pistage repo", where the match itself ends
+    r"(?="
+    r"(?P<subcommand> [a-z-]+)?"  # " rm"
+    r"(?P<rest>(?:(?!pistage )[^`;\n])*)"  # " x": up to a backtick, a semicolon, a newline or the next command
+    r")"
+)
 #: Matches the mention of a step in a failure message, such as "step 1 (make):". For an unnamed step, the parentheses
 #: hold the user's script. A `pistage` command in that script is not a suggestion and must stay unchanged.
 _STEP: Final = r"\bstep [\w.]+ \(.*?(?:\)(?::| failed)|$)"
@@ -50,7 +52,7 @@ def with_project(text: str) -> str:
         return text
     for found in _commands_in(text):
         name_end = found.end()
-        clause_end = found.end(_REST_GROUP)
+        clause_end = found.end("rest")
         text = text[:name_end] + for_this_shell(text[name_end:clause_end]) + text[clause_end:]
     return text
 
@@ -81,19 +83,21 @@ def _add_project(text: str) -> str:
     if (chosen := _CHOSEN.get()) is None:
         return text
     project, root = chosen
-    assert isinstance(root.command, click.Group), "the root command has subcommands"
     for found in _commands_in(text):
-        name = found[_NAME_GROUP]
-        subcommand = found[_SUBCOMMAND_GROUP]
-        arguments = text[found.end() : found.end(_REST_GROUP)]
-        if name in _OUTSIDE_PROJECTS.split() or re.search("--project|--help", arguments):
+        arguments = text[found.end() : found.end("rest")]
+        if found["name"] in _OUTSIDE_PROJECTS.split() or re.search("--project|--help", arguments):
             continue
-        command = root.command.get_command(root, name)
-        end = found.end()
-        if isinstance(command, click.Group) and subcommand:
-            command = command.get_command(root, subcommand.strip())
-            end = found.end(_SUBCOMMAND_GROUP)
+        command, name_end = _look_up(found, root)
         # Insert the option right after the command's name, because it is unclear where in a sentence the arguments end.
-        if command and any("--project" in one.opts for one in command.params):
-            text = f"{text[:end]} --project {shlex.quote(project)}{text[end:]}"
+        if command and any("--project" in parameter.opts for parameter in command.params):
+            text = f"{text[:name_end]} --project {shlex.quote(project)}{text[name_end:]}"
     return text
+
+
+def _look_up(suggestion: re.Match[str], root: click.Context) -> tuple[click.Command | None, int]:
+    """Return the command or subcommand that a suggestion names, if it exists, and where its name ends in the text."""
+    assert isinstance(root.command, click.Group), "the root command has subcommands"
+    command = root.command.get_command(root, suggestion["name"])
+    if isinstance(command, click.Group) and suggestion["subcommand"]:
+        return command.get_command(root, suggestion["subcommand"].strip()), suggestion.end("subcommand")
+    return command, suggestion.end("name")

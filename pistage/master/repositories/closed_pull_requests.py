@@ -6,11 +6,8 @@ gets only what the pull request's other runs got, and never counts as a run of t
 A *preview* is an environment that a pull request has deployed, such as `pr-7`. To *retire* it is to remove it, with a
 task that has `retires: pr-7`. In the plan, that task has `is_retirement` set, and its `deploys` is "pr-7".
 
-A parameter named `about` is the pull request. A *move* (`HeadMove`) is the update of one ref, with the runs that the
-update starts and a `reason` that explains it to users.
-
-A `reader` reads the commits of one poll of the repository. `reader.seen` has the refs that this poll found, and
-`reader.were_open` the pull requests that were open at the previous poll. `reader.at_forge` queries the Git provider.
+Each poll of the repository has a `CommitReader`, and yields *moves*. A move is the update of one ref, with the runs
+that the update starts and a `reason` that explains it to users.
 """
 
 from __future__ import annotations
@@ -20,6 +17,7 @@ from collections.abc import Mapping, Sequence
 from pistage.core.commands import FileRun, HeadMove, versions
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.plans.git import BRANCHES, GitEvent, PullRequest
+from pistage.core.plans.plan import Plan, Task
 from pistage.core.repositories.commits import Commit
 from pistage.errors import Code, PistageError
 from pistage.master.planning.commits import plan_file
@@ -40,11 +38,11 @@ async def with_closing_runs(
         return move
     if command_version < versions.CLOSED_PULL_REQUESTS_SINCE:
         return replace(move, reason=f"{move.reason}, but some masters do not support `pull_request_closed` yet")
-    commit = await _as_closing(reader, commit, about)
+    commit = await _fetch_closing_event(reader, commit, about)
     runs = []
     reasons = [move.reason]
     for file in files:
-        planned = await plan_file(planner, replace(commit, git=replace(commit.git, file=file)), project)
+        planned = await plan_file(planner, _for_file(commit, file), project)
         if not isinstance(planned, FileRun):  # it is the reason why the file starts no run
             reasons.append(f"{file}: {planned}")
         elif commit.git.is_untrusted and any(task.is_retirement for task in planned.plan.tasks):
@@ -64,44 +62,65 @@ async def with_retirements(
     `previews` maps each environment to its pull request, with the base branch that it had when it was deployed. A
     preview is left alone if no move concerns its pull request, or if a run of `moves` already deploys or retires it.
     """
-    known = [*(one.pull_request for one in reader.were_open), *(move.pull_request for move in moves)]
-    current_bases = {about.ref: about.base for about in known if about}  # a move overrides the previous poll
-    handled = set()
-    for move in moves:
-        for run_of_move in move.runs:
-            handled |= {task.deploys for task in run_of_move.plan.tasks if task.skip_reason is None}
-    by_ref = {move.ref: move for move in moves}
-    for name, about in previews.items():
-        has_same_base = about.base == current_bases.get(about.ref)
-        if about.ref not in by_ref or name in handled or has_same_base:
+    current_bases = _current_bases(reader, moves)
+    busy_environments = _environments_changed_by(moves)
+    move_by_ref = {move.ref: move for move in moves}
+    for environment, pull in previews.items():
+        has_same_base = pull.base == current_bases.get(pull.ref)
+        if pull.ref not in move_by_ref or environment in busy_environments or has_same_base:
             continue
-        run = await retirement_of(planner, project, name, about, reader)
-        if run:
-            former_move = by_ref[about.ref]
-            by_ref[about.ref] = replace(former_move, runs=(*former_move.runs, run))
-    return list(by_ref.values())
+        if retirement := await retirement_of(planner, project, environment, pull, reader):
+            move = move_by_ref[pull.ref]
+            move_by_ref[pull.ref] = replace(move, runs=(*move.runs, retirement))
+    return list(move_by_ref.values())
 
 
 async def retirement_of(
     planner: Planner, project: str, name: str, about: PullRequest, reader: CommitReader
 ) -> FileRun | None:
-    """Plan only the task that would retire the preview `name` if `about` were closed, with its `needs`."""
+    """Plan only the task that would retire the preview `name` if the pull request `about` were closed.
+
+    The tasks that it needs are planned too.
+    """
     commit, files = await _closing_files(reader)
     if commit is None:
         return None
-    commit = _with_event(reader, commit, about)
+    commit = _with_closing_event(reader, commit, about)
     if commit.git.is_untrusted:
         return None
     for file in files:
-        run = await plan_file(planner, replace(commit, git=replace(commit.git, file=file)), project)
-        if isinstance(run, FileRun):
-            for task in run.plan.tasks:
-                if task.is_retirement and task.deploys == name and task.skip_reason is None:
-                    plan = with_only(run.plan, [task.name])
-                    # `with_only` also records the selection in `plan.only`. That would mark the run as partial, which
-                    # keeps it from sending notifications, so clear it.
-                    return replace(run, plan=replace(plan, only=()))
+        run = await plan_file(planner, _for_file(commit, file), project)
+        if isinstance(run, FileRun) and (task := _task_that_retires(name, run.plan)):
+            plan = with_only(run.plan, [task.name])
+            # `with_only` also records the selection in `plan.only`. That would mark the run as partial, which keeps it
+            # from sending notifications, so clear it.
+            return replace(run, plan=replace(plan, only=()))
     return None
+
+
+def _current_bases(reader: CommitReader, moves: Sequence[HeadMove]) -> dict[str, str]:
+    """Return the base branch of each pull request, by its ref. A move overrides what the previous poll found."""
+    of_previous_poll = [head.pull_request for head in reader.were_open]
+    of_moves = [move.pull_request for move in moves]
+    return {pull.ref: pull.base for pull in (*of_previous_poll, *of_moves) if pull}
+
+
+def _environments_changed_by(moves: Sequence[HeadMove]) -> set[str]:
+    """Return the environments that the runs of `moves` deploy or retire."""
+    runs = [run for move in moves for run in move.runs]
+    tasks = [task for run in runs for task in run.plan.tasks if task.skip_reason is None]
+    return {task.deploys for task in tasks if task.deploys is not None}
+
+
+def _task_that_retires(environment: str, plan: Plan) -> Task | None:
+    for task in plan.tasks:
+        if task.is_retirement and task.deploys == environment and task.skip_reason is None:
+            return task
+    return None
+
+
+def _for_file(commit: Commit, file: str) -> Commit:
+    return replace(commit, git=replace(commit.git, file=file))
 
 
 async def _closing_files(reader: CommitReader) -> tuple[Commit | None, list[str]]:
@@ -114,22 +133,22 @@ async def _closing_files(reader: CommitReader) -> tuple[Commit | None, list[str]
     return commit, [file for file in commit.pipelines if event in commit.files[file]]
 
 
-async def _as_closing(reader: CommitReader, commit: Commit, about: PullRequest) -> Commit:
+async def _fetch_closing_event(reader: CommitReader, commit: Commit, pull: PullRequest) -> Commit:
     """Ask the Git provider how a pull request ended, and give `commit` the Git context of that event."""
     assert reader.at_forge is not None, "only a Git provider has pull requests"
-    end = await reader.at_forge.fetch_pull_request_state(about.number)
+    state = await reader.at_forge.fetch_pull_request_state(pull.number)
     # The provider's list is read in pages, so it can miss an open pull request, which then only seems to be closed.
     # The next poll then tries again. But a pull request whose branch was deleted counts as closed anyway.
-    is_branch_deleted = not about.is_fork and BRANCHES + about.branch not in reader.seen
-    if end.is_open and not is_branch_deleted:
-        raise PistageError(Code.UNAVAILABLE, f"pull request {about.number} is open, but was not listed as open")
-    return _with_event(reader, commit, replace(about, is_merged=end.is_merged), end.merged_by)
+    is_branch_deleted = not pull.is_fork and BRANCHES + pull.branch not in reader.seen  # the refs of this poll
+    if state.is_open and not is_branch_deleted:
+        raise PistageError(Code.UNAVAILABLE, f"pull request {pull.number} is open, but was not listed as open")
+    return _with_closing_event(reader, commit, replace(pull, is_merged=state.is_merged), state.merged_by)
 
 
-def _with_event(reader: CommitReader, commit: Commit, about: PullRequest, sender: str = "") -> Commit:
-    """Make the default branch's `commit` look as if `about` had been closed, without asking the Git provider.
+def _with_closing_event(reader: CommitReader, commit: Commit, pull: PullRequest, sender: str = "") -> Commit:
+    """Make the default branch's `commit` look as if `pull` had been closed, without asking the Git provider.
 
     `branch` is cleared, so that the run does not get the trust of the default branch.
     """
-    git = replace(commit.git, event=GitEvent.PULL_REQUEST_CLOSED, branch="", pull_request=about, sender=sender)
+    git = replace(commit.git, event=GitEvent.PULL_REQUEST_CLOSED, branch="", pull_request=pull, sender=sender)
     return replace(commit, git=reader.distrust.marked(git))  # marked as untrusted if the repository's rules say so

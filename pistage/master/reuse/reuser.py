@@ -1,16 +1,14 @@
 """Result reuse on the leader: decides whether each task can take an earlier result (a hit) or must run (a miss).
 
-A task is "due" when it is ready to run and awaits this decision. Each decision is proposed as a Raft command. Any doubt
-about a result leads to a miss.
+A task is "due" when it is ready to run and awaits this decision. The decision takes these steps:
 
-Results are found by their reuse key, a hash of the task's inputs. In a `KeyedTask`, `key.key` is that hash, and
-`key.inputs` describes what went into it.
+1. Check for a stale pattern in `reuse.paths`: one that matched files when the task passed earlier, but matches none
+   now. Such a task fails without running.
+2. Compute the task's reuse key, a hash of its inputs.
+3. Check whether the task must run anyway, as in a retry.
+4. Find an earlier result with the same key, and check that its agent, artifacts, tools and images still qualify.
 
-A "pass" is an earlier success of a task, recorded under the task's `pass_name`. Passes reveal a stale pattern in
-`reuse.paths`: one that matched files then, but matches none now. A task with a stale pattern fails without running.
-
-The row `source` describes an earlier result. It has three JSON columns: `bundles` identifies the stored artifacts,
-`images` the images and tools that were used, and `info` describes the agent, or is NULL if the agent is gone.
+Any doubt about a result leads to a miss. The decisions are proposed as a Raft command.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ import json
 import logging
 from collections.abc import Callable, Sequence
 from sqlite3 import Row
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import codec, limits
 from pistage.core.changes import RunEnded
@@ -46,10 +44,20 @@ from pistage.value import replace
 
 log = logging.getLogger(__name__)
 
-_Found = tuple[str, str, Row]  # an earlier result: the id and title of its run, and the row of its task
 _RUNS_AT_ONCE: Final = 16  # per repository; further runs wait while these query Git or an agent
 _TASKS_AT_ONCE: Final = 200
 _COMMAND_BYTES_MAX: Final = limits.MIB  # above this size, the remaining due tasks wait for the next round
+
+
+class _EarlierResult(NamedTuple):
+    """The result of an earlier task that has the same reuse key as a due task."""
+
+    run_id: str
+    title: str  # of the run
+    # The task's row has three JSON columns: `bundles` identifies the stored artifacts, `images` the images and tools
+    # that were used, and `info` describes the agent, or is NULL if the agent is gone.
+    row: Row
+    pull_number: int | None = None  # set if the result comes from a merged pull request
 
 
 class ReuseDecider:
@@ -71,9 +79,9 @@ class ReuseDecider:
         self._contents = contents
         self._new_image_check = new_image_check
         self._slots = RepositorySlots(replica, _RUNS_AT_ONCE)
-        self._has_held = False  # a run with due tasks is waiting for its concurrency group
+        self._has_blocked_run = False  # a run with due tasks is waiting for its concurrency group
         waiting = "result reuse decisions are delayed"
-        self._workers = DueWorkers(replica, self._due, self._decide, is_new=self._is_new, waiting=waiting)
+        self._workers = DueWorkers(replica, self._due_runs, self._decide, is_new=self._may_bring_work, waiting=waiting)
 
     async def serve(self) -> None:
         """Decide for each task that is ready whether it can reuse an earlier result instead of running, until
@@ -86,20 +94,20 @@ class ReuseDecider:
 
         Return whether any decision was proposed through Raft.
         """
-        proposed = [await self._decide(run_id) for run_id in await self._due()]
+        proposed = [await self._decide(run_id) for run_id in await self._due_runs()]
         return any(proposed)
 
-    async def _due(self) -> list[str]:
+    async def _due_runs(self) -> list[str]:
         async with self._replica.reader.single() as snapshot:
             runs = await reuse_queries.due_runs(snapshot)
-        self._has_held = any(runs.values())
+        self._has_blocked_run = any(runs.values())
         return [run_id for run_id, is_held in runs.items() if not is_held]
 
-    def _is_new(self, outcome: Outcome) -> bool:
+    def _may_bring_work(self, outcome: Outcome) -> bool:
         """Return whether a command may have brought new work: tasks became due, or a concurrency group has room."""
         if outcome.has_due_tasks:
             return True
-        return self._has_held and any(isinstance(one, RunEnded) for one in outcome.changes)
+        return self._has_blocked_run and any(isinstance(one, RunEnded) for one in outcome.changes)
 
     async def _decide(self, run_id: str) -> bool:
         """Decide for one batch of a run's due tasks, and propose the decisions. Return False if none was due."""
@@ -135,7 +143,7 @@ class _Round:
         self._run = run.row
         self._keys = KeyMaker(replica, contents, run)
         self._misses = MissExplainer(replica, contents, run)
-        self._owners = run.owners  # by task position: the set of caches that the task uses
+        self._cache_owners = run.owners  # by task position: the set of caches that the task uses
         self._proof = MergeProof(merges, run.repository, run.git.commit) if run.repository and run.git else None
 
     async def decision(self, due: Row) -> ReuseDecision:
@@ -144,14 +152,8 @@ class _Round:
         On any error, the decision is that the task runs. No exception is raised, because that would crash this leader
         and then each new leader in turn.
 
-        `decision` is filled in step by step, so that a miss keeps what was learned up to that point. A hit has a
-        `source_id`, and a miss has a `reason`. The other fields are:
-
-        - `patterns`: the patterns of `reuse.paths` that match files.
-        - `failure`: the error with which the task must fail because of a stale pattern, or "".
-        - `files`: for a local working tree, the digest of the input files, which the agent must confirm.
-        - `files_key`: a hash of only the task and its files, by which a failure invalidates earlier results.
-        - `inputs`: a digest of each input, so that later runs can report which one changed.
+        The decision is filled in step by step, so that a miss keeps what was learned up to that point. A hit has a
+        `source_id`. A miss has a `reason`, and the digests of its `inputs`, by which later runs report what changed.
         """
         decision = ReuseDecision(run_id=self._run["id"], position=due["position"])
         try:
@@ -167,70 +169,73 @@ class _Round:
                 decision = replace(decision, files_key=keyed.files_key)
             if decision.failure:
                 return replace(decision, reason="a pattern of reuse.paths is stale")
-            if why_fresh := _reason_to_be_fresh(self._run, keyed.task, is_test=bool(due["is_test"])):
-                return replace(decision, reason=why_fresh, inputs=keyed.key.inputs)
-            found, pull_number = await self._look_up(keyed)
-            source_id, reason = await self._check_result(keyed, found, self._owners[due["position"]])
-            supports_notes = self._replica.command_version >= versions.DIGESTS_SINCE
-            if source_id and supports_notes:
-                decision = self._with_notes(decision, keyed.task, pull_number)
+            if reason := _reason_to_be_fresh(self._run, keyed.task, is_test=bool(due["is_test"])):
+                return replace(decision, reason=reason, inputs=keyed.key.inputs)
+            return await self._hit_or_miss(decision, keyed)
         except PistageError as problem:
             return replace(decision, reason=problem.message)
         except Exception as bug:
             log.exception("run=%s cannot compute the reuse key of task %d", decision.run_id, decision.position)
             return replace(decision, reason=f"its key could not be computed: {type(bug).__name__}")
-        if source_id:
-            return replace(decision, source_id=source_id)
-        return replace(decision, reason=reason, inputs=keyed.key.inputs)
 
-    def _with_notes(self, decision: ReuseDecision, task: Task, pull_number: int | None) -> ReuseDecision:
-        """Add notes for the user to a hit. `pull_number` is set if the result comes from a merged pull request."""
+    async def _hit_or_miss(self, decision: ReuseDecision, keyed: KeyedTask) -> ReuseDecision:
+        """Complete the decision for a task that may reuse a result, by searching for one."""
+        result = await self._find_result(keyed.key.key)
+        cache_owner = self._cache_owners[decision.position]
+        if result is None:
+            return replace(decision, reason=await self._misses.reason(keyed), inputs=keyed.key.inputs)
+        if reason := await self._reason_to_reject(result, keyed.task, cache_owner):
+            return replace(decision, reason=reason, inputs=keyed.key.inputs)
+        return self._as_hit(decision, keyed.task, result)
+
+    def _as_hit(self, decision: ReuseDecision, task: Task, result: _EarlierResult) -> ReuseDecision:
+        """Complete the decision to reuse `result`, with notes for the user if all masters support those."""
+        decision = replace(decision, source_id=result.run_id)
+        if self._replica.command_version < versions.DIGESTS_SINCE:
+            return decision
         notes = tuple(self._images.notes)
-        if pull_number is None:
+        if result.pull_number is None:
             return replace(decision, notes=notes)
-        note = f"{task.name}: passed in pull request {pull_number}, which is merged"
+        note = f"{task.name}: passed in pull request {result.pull_number}, which is merged"
         return replace(decision, is_merged=True, notes=(note, *notes))
 
-    async def _look_up(self, keyed: KeyedTask) -> tuple[_Found | None, int | None]:
-        """Find a result with the task's key. If the result belongs to a merged pull request, also return its number."""
+    async def _find_result(self, key: str) -> _EarlierResult | None:
+        """Find a result with the reuse key `key` that the run has the right to use."""
         run_id = self._run["id"]
-        key = keyed.key.key
         now_ms = self._replica.now_ms()
         async with self._replica.reader.snapshot() as snapshot:
             found = await reuse_queries.result(snapshot, run_id, key, now_ms)
-            if found is not None or self._proof is None:
-                return found, None
-            offered = await reuse_queries.results_if_merged(snapshot, run_id, key, now_ms)
+            if found is not None:
+                return _EarlierResult(*found)
+            if self._proof is None:
+                return None
+            candidates = await reuse_queries.results_if_merged(snapshot, run_id, key, now_ms)
         # These results are from other refs. One counts only if it is proven that its pull request was merged.
-        for one in offered:
-            number = await self._proof.number_of(one["git_ref"], one["git_commit"])
-            if number is not None:
+        for candidate in candidates:
+            pull_number = await self._proof.number_of(candidate["git_ref"], candidate["git_commit"])
+            if pull_number is not None:
                 async with self._replica.reader.snapshot() as snapshot:
-                    found = await reuse_queries.with_source(snapshot, one)
-                return found, number
-        if offered and self._proof.problem:
-            _run_id, _position, title, _ref, _commit = offered[0]
+                    found = await reuse_queries.with_source(snapshot, candidate)
+                return None if found is None else _EarlierResult(*found, pull_number=pull_number)
+        if candidates and self._proof.problem:
+            _run_id, _position, title, _ref, _commit = candidates[0]
             raise PistageError(Code.UNAVAILABLE, f"the merge of {title} is not proven: {self._proof.problem}")
-        return None, None
+        return None
 
-    async def _check_result(self, keyed: KeyedTask, found: _Found | None, owner: CacheOwner) -> tuple[str, str]:
-        """Check that the task can reuse a result. Returns `(run id, "")` on a hit, and `("", reason)` on a miss."""
-        if found is None:
-            return "", await self._misses.reason(keyed)
-        source_id, title, source = found
+    async def _reason_to_reject(self, result: _EarlierResult, task: Task, cache_owner: CacheOwner) -> str:
+        """Return why `task` cannot reuse `result` despite their equal keys, or "" if it can."""
+        title = result.title
+        source = result.row
         if self._run["is_untrusted"] and not _takes_untrusted(source):
-            return (
-                "",
-                f"{title} passed with the same inputs, but on an agent that is not known to accept untrusted runs",
-            )
+            return f"{title} passed with the same inputs, but on an agent that is not known to accept untrusted runs"
         try:
             await self._contents.refuse_unless_whole(json.loads(source["bundles"]))
         except PistageError as problem:
-            return "", f"the artifacts of {title} are not complete: {problem.message}"
-        if keyed.task.has_tools and not await self._has_same_tools(keyed.task, source, owner):
-            return "", f"the tools of {title} were renewed, or are not cached"
-        change = await self._images.change_for(self._run, keyed.task, source)  # "" if the task's images are unchanged
-        return ("", f"{change} since {title}") if change else (source_id, "")
+            return f"the artifacts of {title} are not complete: {problem.message}"
+        if task.has_tools and not await self._has_same_tools(task, source, cache_owner):
+            return f"the tools of {title} were renewed, or are not cached"
+        change = await self._images.change_for(self._run, task, source)  # "" if the task's images are unchanged
+        return f"{change} since {title}" if change else ""
 
     async def _has_same_tools(self, task: Task, source: Row, owner: CacheOwner) -> bool:
         """Return whether the task would restore exactly the tools with which the result `source` was produced.
@@ -241,14 +246,15 @@ class _Round:
         async with self._replica.reader.snapshot() as snapshot:
             for files_hash, bundle in json.loads(source["images"]).items():
                 is_of_tools = files_hash.startswith(TOOLS_KEY) and files_hash not in task.images
-                if is_of_tools:
-                    # The prefix `TOOLS_LAYOUT` marks tools that were installed one by one. Pistage 0.6 installed them
-                    # together, so a dependency may have replaced the image's interpreter. Such results are not reused.
-                    if not files_hash.startswith(TOOLS_LAYOUT):
-                        return False
-                    cache = await file_queries.best_cache(snapshot, owner, TOOLS_KEY, files_hash)
-                    if cache is None or cache["bundle"] != bundle:
-                        return False
+                if not is_of_tools:
+                    continue
+                # The prefix `TOOLS_LAYOUT` marks tools that were installed one by one. Pistage 0.6 installed them
+                # together, so a dependency may have replaced the image's interpreter. Such results are not reused.
+                if not files_hash.startswith(TOOLS_LAYOUT):
+                    return False
+                cache = await file_queries.best_cache(snapshot, owner, TOOLS_KEY, files_hash)
+                if cache is None or cache["bundle"] != bundle:
+                    return False
         return True
 
 

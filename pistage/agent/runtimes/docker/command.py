@@ -3,16 +3,13 @@
 The "supervisor" is a small program that Pistage puts into each container. The agent starts its subcommands through one
 connection per container, the "channel". A "link" is the part of the channel that leads to one subcommand.
 
-Each command runs under a "wrapper": the subcommand `obey`, which reads the command from its stdin and then acts like
-the subcommand `run`. The wrapper sends the output over its link, and also saves it in "spool" files, from which the
-agent reads the rest if the channel breaks or the container stops. Each spool ends with the exit status and a secret
-`nonce`, which tells that ending from the command's own output.
+Each command runs under a "wrapper", the subcommand `obey`. The wrapper sends the output over its link, and also saves
+it in "spool" files, followed by the exit status. The agent reads the output from the first source that works:
 
-`launch` starts a command, and `finish` waits for its result by calling `command.read`. That method reads the output
-from `follow`, and calls `diagnose` if the output ends without an exit status.
-
-A container is "starved" if its memory is so full that no further process can start in it. `has_seen_kill` tells whether
-the OOM killer has ever killed a process in a container.
+1. The link to the wrapper.
+2. The spools, through a new link, if the channel has broken.
+3. The spools, downloaded by the engine, if the container has stopped or is "starved": its memory is so full that no
+   further process can start in it.
 """
 
 from __future__ import annotations
@@ -21,6 +18,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from typing import Any
 
 from pistage.agent.runtimes import supervisor
@@ -54,6 +52,32 @@ _NOTHING_RUNS = 3  # the exit code of the supervisor's `drain` for a command tha
 _KILLED = frozenset({137, 143})  # exit codes for SIGKILL and SIGTERM
 
 
+class _ContainerState(Enum):
+    """What has become of a container from which a command's output could not be read."""
+
+    MAY_BE_RUNNING = auto()
+    STARVED = auto()
+    STOPPED = auto()
+
+
+class _FailureStreak:
+    """The times at which a container's channel has failed in a row."""
+
+    def __init__(self) -> None:
+        self._times: list[float] = []
+
+    def add(self) -> None:
+        self._times.append(time.monotonic())
+
+    def reset(self) -> None:
+        self._times = []
+
+    @property
+    def is_too_long(self) -> bool:
+        """Return whether the container should be given up."""
+        return len(self._times) >= _UNREACHABLE_TRIES and self._times[-1] - self._times[0] >= _UNREACHABLE_S
+
+
 class DockerContainer(SupervisedContainer):
     """A container whose main process is the supervisor. Commands run as `user`, or as root if that is empty."""
 
@@ -63,7 +87,7 @@ class DockerContainer(SupervisedContainer):
         self._engine = engine
         self.id = container
         self._user = user
-        self._failures: list[float] = []  # when channels failed, since the last one that worked
+        self._channel_failures = _FailureStreak()
 
     def _as_root(self) -> DockerContainer:
         """Return an object for the same container, whose subcommands run as root."""
@@ -98,7 +122,7 @@ class DockerContainer(SupervisedContainer):
         elif await self._detach_if_started(key):
             link = await self._as_root().connect()
             await link.kept_after(link.carry_out())  # without orders, this only checks that the supervisor answers
-            self._failures = []
+            self._channel_failures.reset()
             async with contextlib.aclosing(super().follow(key, link, reader)) as frames:
                 async for found in frames:
                     yield found
@@ -140,46 +164,43 @@ class DockerContainer(SupervisedContainer):
         """Copy the command's output to `sink` until it has an exit status. If the engine is down, wait for it."""
         while True:
             try:
-                return await self._read(command, sink)
-            except EngineGoneError as gone:
+                return await self._read_or_recover(command, sink)
+            except EngineGoneError as gone:  # includes `ChannelError`
                 await wait_for_engine(self._engine, gone)
             except EngineError as error:
                 reason = f"its container is gone: {error.message}"
                 raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True) from None
 
-    async def _read(self, command: SupervisedCommand, sink: Sink) -> Exit:
-        """Read the command's output and exit status. If that fails, fall back to downloading its spool files.
-
-        The error is raised instead if the container may still be running and has not been given up. A `ChannelError`
-        is a kind of `EngineGoneError`, so `finish` then tries again, and the failures add up in `_failures`.
-        """
+    async def _read_or_recover(self, command: SupervisedCommand, sink: Sink) -> Exit:
+        """Read the command's output and exit status. If the container cannot answer any more, download the spools."""
         try:
-            return await command.read(sink)
+            return await command.read(sink)  # calls `follow`, and `diagnose` if the output has no exit status
         except (EngineError, EngineGoneError) as error:
-            if await self._is_starved(command.key):
+            state = await self._state_after(error, command.key)
+            if state is _ContainerState.MAY_BE_RUNNING:
+                raise
+            if state is _ContainerState.STARVED:
                 return await self._read_starved(command, sink)
-            self._count_failure(error)
-            if self._is_unreachable():
-                if await self._may_be_starved():
-                    return await self._read_starved(command, sink)
-                await self._engine.kill(self.id, "SIGKILL")
-                await self._engine.wait(self.id)
-            elif isinstance(error, EngineGoneError):
-                raise  # only the connection has failed
-            elif not await self._has_stopped():
-                raise  # the engine refused a request, and not because the container has stopped
         return await self._read_stopped(command, sink)
 
-    def _count_failure(self, error: Exception) -> None:
-        """Add to the series of channel failures. Any other kind of error ends the series."""
+    async def _state_after(self, error: Exception, key: str) -> _ContainerState:
+        """Find out what has become of the container after a read has failed. Kill it if it stays unreachable."""
+        if await self._is_starved(key):
+            return _ContainerState.STARVED
         if isinstance(error, ChannelError):
-            self._failures.append(time.monotonic())
+            self._channel_failures.add()
         else:
-            self._failures = []
-
-    def _is_unreachable(self) -> bool:
-        times = self._failures
-        return len(times) >= _UNREACHABLE_TRIES and times[-1] - times[0] >= _UNREACHABLE_S
+            self._channel_failures.reset()
+        if self._channel_failures.is_too_long:
+            if await self._may_be_starved():
+                return _ContainerState.STARVED
+            await self._engine.kill(self.id, "SIGKILL")
+            await self._engine.wait(self.id)
+            return _ContainerState.STOPPED
+        if isinstance(error, EngineGoneError):  # only the connection has failed
+            return _ContainerState.MAY_BE_RUNNING
+        # The engine has refused a request, possibly because the container has stopped.
+        return _ContainerState.STOPPED if await self._has_stopped() else _ContainerState.MAY_BE_RUNNING
 
     async def _is_starved(self, key: str) -> bool:
         """Return whether the wrapper has exited in a running container that has run out of memory.
@@ -187,7 +208,9 @@ class DockerContainer(SupervisedContainer):
         If in-memory files (tmpfs) fill the container's memory, killing a process frees nothing, so no helper can start.
         """
         inspected = await self._engine.inspect(self.id)
-        if inspected is None or inspected["State"]["Status"] != "running" or not has_seen_kill(self._engine, inspected):
+        if inspected is None or inspected["State"]["Status"] != "running":
+            return False
+        if not has_seen_kill(self._engine, inspected):  # by the OOM killer, at any time
             return False
         wrappers = [f"{supervisor.PATH} {verb} {key} " for verb in ("obey", "run")]
         lines = await self._engine.processes(self.id)
@@ -209,13 +232,14 @@ class DockerContainer(SupervisedContainer):
         a forbidden file into its log. Where that is possible, the download goes to an `OutputTail` that is thrown away.
         Only the exit status is then used, and the unread output becomes a gap in the log.
         """
-        # `scanners` has an entry for stdout and one for stderr. Each holds the exit status, if its spool has one.
-        target = OutputTail() if can_redirect_downloads(await self._engine.inspect(self.id)) else sink
-        scanners = await spool.read_stopped(self._engine, self.id, command.key, command.nonce, target)
-        for stream in scanners:
+        may_leak_files = can_redirect_downloads(await self._engine.inspect(self.id))
+        target = OutputTail() if may_leak_files else sink
+        # There is one trailer for stdout and one for stderr. Each holds the exit status, if its spool ends with one.
+        trailers = await spool.read_stopped(self._engine, self.id, command.key, command.nonce, target)
+        for stream in trailers:
             if target.length_of(stream) > sink.length_of(stream):
                 await sink.note_gap(stream, sink.length_of(stream))
-        return exit_of(scanners) or OOM_EXIT
+        return exit_of(trailers) or OOM_EXIT
 
     async def _has_stopped(self) -> bool:
         """Wait briefly for the container to stop, and return whether it did.

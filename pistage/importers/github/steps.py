@@ -1,43 +1,28 @@
-"""Converts the steps of a GitHub Actions job. A step is duplicated if its matrix jobs need different scripts.
+"""Converts the steps of a GitHub Actions job to Pistage steps.
 
-Matrix jobs are identified by their indexes. An expression evaluates to one of three terms: a `KnownTerm` is computed
-during the import, a `PlannedTerm` becomes a template, and a `RunningTerm` becomes shell code. Conditions in templates
-are strings, with "true" and "false" for constants.
+A `run` step becomes a script. An action becomes a script, a `build` or `dep` step, or only a setting of the task.
 
-`job` is always the GitHub job, and `jobs` is a subset of its matrix jobs. `job.scope.jobs` has all of them. `escaped`
-protects text from being read as a Pistage template.
+A job with a matrix runs as several "matrix jobs", which are identified by their indexes. If they need different
+scripts, the step is copied once for each group of matrix jobs that can share a script.
 
-Two objects take part in the conversion of every step:
+An `ExpressionScope` evaluates the `${{ }}` expressions of one step. It also holds the Pistage step that is being built,
+`scope.step`, because converting an expression such as `secrets.TOKEN` adds to that step. The result is a term:
 
-- The `contexts` know what names such as `env.NAME` and `steps.ID.outputs.NAME` mean at this point of the workflow.
-- The `scope` evaluates expressions for the matrix jobs `scope.jobs`. It converts a term to a template condition with
-  `planned(term).truth`, to a bash test with `test`, and to shell text with `word`. `scope.step` is the Pistage step
-  that is being built. For example, converting `${{ secrets.TOKEN }}` to shell text also adds that secret to the step.
+- A `KnownTerm` is computed during the import.
+- A `PlannedTerm` becomes a template. Template conditions are strings, with "true" and "false" for constants.
+- A `RunningTerm` becomes shell code.
 """
 
 from __future__ import annotations
 
-import posixpath
 import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
 from pistage.core.definition.document.foreign_hints import hint_for_action
-from pistage.core.plans.compat import is_set_by
-from pistage.core.plans.plan import Compat
-from pistage.core.plans.shells import is_shell
 from pistage.core.values.nodes import MapNode, Node, shortened, text_values
-from pistage.importers.conversion import (
-    Draft,
-    NotConvertedError,
-    as_items,
-    as_mapping,
-    as_text,
-    both,
-    escaped,
-    has_command,
-)
+from pistage.importers.conversion import Draft, NotConvertedError, as_items, as_mapping, as_text, both, escaped
 from pistage.importers.github.actions import ACTIONS, DROPPED, SELF_CONTAINED, inputs_of, script_for
 from pistage.importers.github.caches import with_caches
 from pistage.importers.github.contexts import converted_script
@@ -50,18 +35,36 @@ from pistage.importers.github.expressions import (
     VariesError,
     planned_condition,
 )
+from pistage.importers.github.run_scripts import convert_run_script
 from pistage.importers.github.syntax import parts_of, tree_of
 from pistage.importers.writer import ORIGINAL
-from pistage.value import replace
+from pistage.value import Frozen, replace
 
-_KEYS: Final = ("name", "id", "if", "env", "timeout-minutes", "continue-on-error")
+_COMMON_KEYS: Final = ("name", "id", "if", "env", "timeout-minutes", "continue-on-error")
 _COPIES_MAX: Final = 20
-#: Takes the place of a template condition if only the step's script can test the step's `if`.
-_TESTED_BY_SCRIPT: Final = ""
 _PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # such a value behaves the same in a variable as when it is pasted
 #: A script that only adds or removes problem matchers.
 _MATCHERS: Final = re.compile(r"""(?:echo ["']?::(?:add|remove)-matcher[^\n;&|]*(?:\n|\Z))+""")
 _STATUS_FUNCTION: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.IGNORECASE)
+
+
+class _StepCondition(Frozen):
+    """When a converted step runs. The keyword, the template and the script's test must all hold."""
+
+    keyword: str  # `success`, `failure` or `always`
+    template: str  # selects the matrix jobs of this copy of the step, and has the rest of the `if` where possible
+    script_test: RunningTerm | None  # the rest of the `if`, if only the step's script can evaluate it
+    is_certain: bool  # in its matrix jobs, the step depends only on `keyword`
+
+
+class _StepDraft(Frozen):
+    """One copy of a GitHub step, during its conversion."""
+
+    job: JobDraft
+    node: MapNode
+    env: dict[str, str]  # the step's own `env`
+    scope: ExpressionScope
+    condition: _StepCondition
 
 
 def add_steps(job: JobDraft, steps: Node) -> None:
@@ -75,75 +78,6 @@ def add_steps(job: JobDraft, steps: Node) -> None:
         search_cost = len(job.scripts) + len(job.uploads) + len(job.contexts.env) + len(job.later) // 100
         job.conversion.spend(search_cost)
         _add_step(job, node)
-
-
-def _add_step(job: JobDraft, node: Node) -> None:
-    # If the conversion fails, `attempt` adds a "todo" key to this placeholder, which then takes the step's place.
-    todo: Draft = {ORIGINAL: text_values(node)}
-    with job.conversion.attempt(todo, node, _label_of(node)):
-        step = as_mapping(node)
-        action = as_text(step.get("uses")).partition("@")[0].lower()
-        if action in DROPPED:
-            job.conversion.drop(node, f"{action}: {DROPPED[action]}")
-            return
-        if _MATCHERS.fullmatch(as_text(step.get("run"))):
-            job.conversion.drop(node, "a problem matcher: it only marks lines of the log")
-            return
-        own_keys = ("uses", "with") if action else ("run", "shell", "working-directory")
-        as_mapping(step, *_KEYS, *own_keys)  # rejects any other key
-        made = _steps_for(job, step)
-        job.task["steps"] += made
-        if name := as_text(step.get("id")).lower():
-            # Later steps can read a script's outputs, under the id that the script has in the variable GITHUB_ACTION.
-            # An action therefore counts as a script if its conversion sets that variable.
-            is_script = not action or any("GITHUB_ACTION" in one.get("env", ()) for one in made)
-            job.contexts.steps[name] = is_script
-        script = as_text(step.get("run"))
-        if "GITHUB_ENV" in script:  # the contexts search these scripts for the variables that they set
-            job.contexts.env_scripts += f"{script}\n"
-    if "todo" in todo:
-        job.task["steps"].append(todo)
-
-
-def _label_of(node: Node) -> str:
-    """Return what messages call a step: its `uses`, or else its `name`, or else its `run`, up to the first `@`."""
-    candidates = (node.get(key) for key in ("uses", "name", "run")) if isinstance(node, MapNode) else ()
-    label = next((getattr(one, "text", "") for one in candidates if one), "step")
-    return label.partition("@")[0]
-
-
-def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
-    """Convert one GitHub Actions step to a list of Pistage steps.
-
-    Where possible, `${{ env.NAME }}` in a script becomes a reference to the environment variable. Otherwise the value
-    that the workflow declares for the variable is pasted into the script. An extra step then checks, during the run,
-    that no earlier step has changed the variable.
-    """
-    # First choice: references to the variables. This fails if the step needs a value before its shell runs.
-    referenced = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
-    declarations = [job.contexts.env[name] for name in referenced if name in job.contexts.env]
-    declared_values = [value for _name, value in declarations]
-    if node.get("run") and all(map(_PLAIN.fullmatch, declared_values)):
-        with suppress(NotConvertedError):
-            return _copies(job, node, job.scope.jobs, _COPIES_MAX)
-    # Second choice: pasted values. Setting `contexts.assumed` tells the conversion to assume that variables keep their
-    # declared values. It adds the name of each such variable to `assumed`, which serves as an ordered set.
-    assumed: dict[str, None] = {}
-    job.contexts.assumed = assumed
-    try:
-        steps = _copies(job, node, job.scope.jobs, _COPIES_MAX)
-        return [*(_check_of(job, name) for name in list(assumed)), *steps]
-    finally:
-        job.contexts.assumed = None
-
-
-def _check_of(job: JobDraft, name: str) -> Draft:
-    """Return a step that fails unless the variable `name` still has the value that the workflow declares."""
-    scope = replace(job.scope, step={"name": f"Check that {shortened(name, 70)} has its declared value"})
-    message = f"a script changed {name} through $GITHUB_ENV: check the value that this task uses for env.{name}"
-    reference = scope.evaluate(("name", "env", name.lower()))  # the tuple is the syntax tree of `env.NAME`
-    declared = scope.word(reference)
-    return scope.step | {"run": escaped(f'[ "${{{name}-}}" = "{declared}" ] || {{ echo \'{message}\' >&2; exit 1; }}')}
 
 
 def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
@@ -161,12 +95,11 @@ def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
     if node is None or not _STATUS_FUNCTION.search(without_strings):
         return "success", term
     # Evaluate the condition for each outcome of the earlier steps, and choose the keyword that fits all three.
-    after_failure, after_cancel = (replace(scope, outcome=one).evaluate(tree) for one in ("failure", "cancelled"))
-    # Each of these is the condition under which the step runs after that outcome, or "false" if it never does.
-    if_passed, if_failed, if_cancelled = (
-        one.test if isinstance(one, RunningTerm) else scope.planned(one).truth
-        for one in (term, after_failure, after_cancel)
-    )
+    after_failure = replace(scope, outcome="failure").evaluate(tree)
+    after_cancel = replace(scope, outcome="cancelled").evaluate(tree)
+    if_passed = _condition_text(term, scope)
+    if_failed = _condition_text(after_failure, scope)
+    if_cancelled = _condition_text(after_cancel, scope)
 
     def note_difference(state: str, does: str) -> None:
         scope.conversion.change(node, f"'{shortened(source)}' became '{state}', which {does} after a cancellation")
@@ -192,97 +125,198 @@ def minutes_in(node: Node | None, scope: ExpressionScope) -> str | None:
     return None if node is None else f"{scope.text(as_text(node))}m"
 
 
-def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> list[Draft]:
-    """Convert a step for the matrix jobs `jobs`. If they need different scripts, make at most `most` copies."""
+def _add_step(job: JobDraft, node: Node) -> None:
+    # If the conversion fails, `attempt` adds a "todo" key to this placeholder, which then takes the step's place.
+    todo: Draft = {ORIGINAL: text_values(node)}
+    with job.conversion.attempt(todo, node, _label_of(node)):
+        step = as_mapping(node)
+        action = as_text(step.get("uses")).partition("@")[0].lower()
+        if action in DROPPED:
+            job.conversion.drop(node, f"{action}: {DROPPED[action]}")
+            return
+        if _MATCHERS.fullmatch(as_text(step.get("run"))):
+            job.conversion.drop(node, "a problem matcher: it only marks lines of the log")
+            return
+        own_keys = ("uses", "with") if action else ("run", "shell", "working-directory")
+        as_mapping(step, *_COMMON_KEYS, *own_keys)  # rejects any other key
+        converted = _convert_step(job, step)
+        job.task["steps"] += converted
+        if name := as_text(step.get("id")).lower():
+            # Later steps can read a script's outputs, under the id that the script has in the variable GITHUB_ACTION.
+            # An action therefore counts as a script if its conversion sets that variable.
+            is_script = not action or any("GITHUB_ACTION" in one.get("env", ()) for one in converted)
+            job.contexts.steps[name] = is_script
+        script = as_text(step.get("run"))
+        if "GITHUB_ENV" in script:  # the contexts search these scripts for the variables that they set
+            job.contexts.env_scripts += f"{script}\n"
+    if "todo" in todo:
+        job.task["steps"].append(todo)
+
+
+def _label_of(node: Node) -> str:
+    """Return what messages call a step: its `uses`, or else its `name`, or else its `run`, up to the first `@`."""
+    candidates = (node.get(key) for key in ("uses", "name", "run")) if isinstance(node, MapNode) else ()
+    label = next((getattr(one, "text", "") for one in candidates if one), "step")
+    return label.partition("@")[0]
+
+
+def _convert_step(job: JobDraft, node: MapNode) -> list[Draft]:
+    """Convert one GitHub Actions step to a list of Pistage steps.
+
+    Where possible, `${{ env.NAME }}` in a script becomes a reference to the environment variable. Otherwise the value
+    that the workflow declares for the variable is pasted into the script. An extra step then checks, during the run,
+    that no earlier step has changed the variable.
+    """
+    # First choice: references to the variables. This fails if the step needs a value before its shell runs.
+    referenced = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
+    declarations = [job.contexts.env[name] for name in referenced if name in job.contexts.env]
+    declared_values = [value for _name, value in declarations]
+    if node.get("run") and all(map(_PLAIN.fullmatch, declared_values)):
+        with suppress(NotConvertedError):
+            return _convert_with_copies(job, node, job.scope.jobs, _COPIES_MAX)
+    # Second choice: pasted values. Setting `contexts.assumed` tells the conversion to assume that variables keep their
+    # declared values. It adds the name of each such variable to `assumed`, which serves as an ordered set.
+    assumed: dict[str, None] = {}
+    job.contexts.assumed = assumed
     try:
-        return _converted(job, node, jobs)
+        steps = _convert_with_copies(job, node, job.scope.jobs, _COPIES_MAX)
+        return [*(_unchanged_variable_check(job, name) for name in list(assumed)), *steps]
+    finally:
+        job.contexts.assumed = None
+
+
+def _unchanged_variable_check(job: JobDraft, name: str) -> Draft:
+    """Return a step that fails unless the variable `name` still has the value that the workflow declares."""
+    scope = replace(job.scope, step={"name": f"Check that {shortened(name, 70)} has its declared value"})
+    message = f"a script changed {name} through $GITHUB_ENV: check the value that this task uses for env.{name}"
+    reference = scope.evaluate(("name", "env", name.lower()))  # the tuple is the syntax tree of `env.NAME`
+    declared = scope.word(reference)
+    return scope.step | {"run": escaped(f'[ "${{{name}-}}" = "{declared}" ] || {{ echo \'{message}\' >&2; exit 1; }}')}
+
+
+def _convert_with_copies(job: JobDraft, node: MapNode, matrix_jobs: Sequence[int], copies_max: int) -> list[Draft]:
+    """Convert a step for `matrix_jobs`, with one copy for each group of them that needs a different script."""
+    try:
+        return _convert_copy(job, node, matrix_jobs)
     except VariesError as error:
         groups: dict[str, list[int]] = {}
         for matrix_job, text in error.texts.items():
             groups.setdefault(text, []).append(matrix_job)
-        if len(groups) > most:
+        if len(groups) > copies_max:
             raise
         # Each group of jobs that agree on this value may split again on another, so the groups share the limit.
-        return [step for group in sorted(groups.values()) for step in _copies(job, node, group, most // len(groups))]
+        steps: list[Draft] = []
+        for group in sorted(groups.values()):
+            steps += _convert_with_copies(job, node, group, copies_max // len(groups))
+        return steps
 
 
-def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]:
-    """Convert a step once for all of `jobs`. Raise VariesError if that needs a value which differs between them.
-
-    The step's `if` is split into a keyword (`state`), such as `failure`, and a remaining condition (`term`). If a
-    template can express `term`, that template condition is `truth`. Otherwise the start of the script tests `term`.
-    `when` combines `truth` with the condition that selects the matrix jobs of this copy of the step.
-
-    A `run` step becomes a script. An action becomes a script, a `build` or `dep` step, or only a setting of the task.
-    """
+def _convert_copy(job: JobDraft, node: MapNode, matrix_jobs: Sequence[int]) -> list[Draft]:
+    """Convert a step once for all `matrix_jobs`. Raise VariesError if that needs a value which differs between them."""
     env = {name: as_text(value) for name, value in as_mapping(node.get("env")).entries.items()}
-    scope = _scope_of_step(job, node, jobs, env)
-    state, term = condition_in(node.get("if"), scope)
+    scope = _scope_of_step(job, node, matrix_jobs, env)
+    keyword, term = condition_in(node.get("if"), scope)
     if isinstance(term, KnownTerm):  # the condition only selects matrix jobs, so keep the jobs for which it holds
         scope = replace(scope, jobs=scope.jobs_with(term))
         term = planned_condition("true" if scope.jobs else "false")
-    truth = _TESTED_BY_SCRIPT if isinstance(term, RunningTerm) else scope.planned(term).truth
-    if truth == "false":
-        is_for_all_jobs = len(jobs) == len(job.scope.jobs)  # otherwise another copy of the step may still run
-        if is_for_all_jobs:
+
+    condition = _condition_of(job, scope, keyword, term)
+    if condition is None:
+        is_only_copy = len(matrix_jobs) == len(job.scope.jobs)
+        if is_only_copy:
             job.conversion.drop(node, f"a step with 'if: {shortened(as_text(node.get('if')))}': it never runs on Linux")
         return []
-    matrix_condition = scope.rows.condition(scope.jobs, job.scope.jobs)  # true only in this copy's matrix jobs
-    when = both([matrix_condition, "true" if truth == _TESTED_BY_SCRIPT else truth])
-    action = _action_of(job, node, scope, state, truth=truth) if node.get("uses") else None
-    if action is None:
-        script, cd_lines = _own_script(job, node, scope, env)
-    else:
-        # `script_for` runs the action's converter, which returns a script or sets keys of `scope.step` or of the task.
-        script = converted_script(script_for(action), scope)
-        cd_lines = []
-        if not script:
-            if scope.step.keys() & {"build", "dep"}:
-                return _without_script(action, node, when=None if isinstance(term, RunningTerm) else when)
-            _drop_step_options(job, node)
-            return []
-    step = scope.step
-    scope_without_step_env = replace(scope, look_up=job.contexts.look_up)
-    preamble = _exports(env, of_job=scope_without_step_env)
-    if isinstance(term, RunningTerm):
-        preamble.append(_exit_unless(term, job, scope))
-    step["run"] = escaped("".join(f"{line}\n" for line in (*preamble, *cd_lines)) + script)
-    _set_options(node, scope, state, when)
-    _note_script(job, script, is_own=action is None)
-    # This flag later affects the choice of the task's image: the script may call programs that the image must have.
-    job.runs_programs |= action is None or action.name not in SELF_CONTAINED
-    return with_caches(job, step)  # attaches the caches of earlier actions, in extra steps before this one if necessary
+
+    draft = _StepDraft(job=job, node=node, env=env, scope=scope, condition=condition)
+    return _convert_action(draft) if node.get("uses") else _convert_run(draft)
 
 
-def _scope_of_step(job: JobDraft, node: MapNode, jobs: Sequence[int], env: dict[str, str]) -> ExpressionScope:
+def _scope_of_step(job: JobDraft, node: MapNode, matrix_jobs: Sequence[int], env: dict[str, str]) -> ExpressionScope:
     """Return a scope with an empty Pistage step, whose expressions can read the step's `env` as well as the job's."""
     declarations = {name.lower(): (name, value) for name, value in env.items()}
     contexts = replace(job.contexts, at=node, env=declarations, of_job=job.contexts)
-    return replace(job.scope, jobs=jobs, step={}, look_up=contexts.look_up)
+    return replace(job.scope, jobs=matrix_jobs, step={}, look_up=contexts.look_up)
 
 
-def _drop_step_options(job: JobDraft, node: MapNode) -> None:
-    """Report the keys that have no effect because the step's action became a setting of the task."""
-    for key in node.entries.keys() & {"env", "timeout-minutes", "continue-on-error"}:
-        job.conversion.drop(node, f"'{key}' of an action: the action became a task setting, so no step runs")
+def _condition_of(job: JobDraft, scope: ExpressionScope, keyword: str, term: Term) -> _StepCondition | None:
+    """Decide whether a template or the script tests `term`. Return None if `term` is never true."""
+    script_test: RunningTerm | None
+    if isinstance(term, RunningTerm):
+        script_test = term
+        template = "true"
+    else:
+        script_test = None
+        template = scope.planned(term).truth
+    if template == "false":
+        return None
+    in_matrix_jobs = scope.rows.condition(scope.jobs, job.scope.jobs)
+    return _StepCondition(
+        keyword=keyword,
+        template=both([in_matrix_jobs, template]),
+        script_test=script_test,
+        is_certain=script_test is None and template == "true",
+    )
 
 
-def _exit_unless(condition: RunningTerm, job: JobDraft, scope: ExpressionScope) -> str:
-    """Return a bash line that ends the script successfully unless `condition` holds. Like GitHub, it ignores case."""
-    shell = scope.step.get("shell") or job.task.get("shell") or "bash"
-    if not shell.startswith("bash"):
-        raise NotConvertedError("a condition with values of earlier steps needs bash: test it in the script")
-    return f"(shopt -s nocasematch; {scope.test(condition)}) || exit 0"
+def _convert_run(draft: _StepDraft) -> list[Draft]:
+    job = draft.job
+    script, cd_lines = convert_run_script(job, draft.node, draft.scope, draft.env)
+    _set_script(draft, script, cd_lines)
+    _set_options(draft)
+    job.scripts.append(script)
+    job.contexts.has_own_script = True
+    job.runs_programs = True  # the task's image must have the programs that the script may call
+    return with_caches(job, draft.scope.step)  # attaches the caches of earlier actions, in extra steps if necessary
 
 
-def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list[Draft]:
-    """Finish a step that became `build` or `dep`. `when` is None if only a script can evaluate the step's condition.
+def _convert_action(draft: _StepDraft) -> list[Draft]:
+    job = draft.job
+    action = _read_action(draft)
+    # `script_for` runs the action's converter, which returns a script or sets keys of `scope.step` or of the task.
+    script = converted_script(script_for(action), draft.scope)
+    if script:
+        _set_script(draft, script)
+        _set_options(draft)
+        job.scripts.append(script)
+        job.runs_programs |= action.name not in SELF_CONTAINED
+        return with_caches(job, draft.scope.step)
+    if draft.scope.step.keys() & {"build", "dep"}:
+        return _finish_build_or_dep(draft, action)
+    _drop_step_options(job, draft.node)
+    return []
+
+
+def _read_action(draft: _StepDraft) -> ActionStep:
+    """Read a `uses` step. Raise NotConvertedError if its action has no converter."""
+    node = draft.node
+    uses = as_text(node.get("uses"))
+    name, _, version = uses.partition("@")
+    if name.lower() not in ACTIONS:
+        raise NotConvertedError(f"actions are not run: {hint_for_action(uses) or 'write its commands as run'}")
+    inputs = inputs_of(as_mapping(node.get("with")))
+    return ActionStep(
+        job=draft.job,
+        scope=draft.scope,
+        at=node,
+        name=name.lower(),
+        version=version,
+        given=inputs,
+        state=draft.condition.keyword,
+        is_certain=draft.condition.is_certain,
+        is_tested_by_script=draft.condition.script_test is not None,
+        id=as_text(node.get("id")),
+    )
+
+
+def _finish_build_or_dep(draft: _StepDraft, action: ActionStep) -> list[Draft]:
+    """Finish an action that became a `build` or `dep` step, which has no script.
 
     If the step needs values that only a shell can compute, the script step `action.preparation` is put before it.
     """
-    job = action.job
-    scope = action.scope
-    if when is None:
+    job = draft.job
+    node = draft.node
+    scope = draft.scope
+    if draft.condition.script_test is not None:
         raise NotConvertedError("only a script can test this condition: write the step with a 'when' of its own")
     if env := as_mapping(node.get("env")).entries:
         # Find the variables that the generated steps read, as `${NAME` or `from_env: NAME`, anywhere in their drafts.
@@ -291,25 +325,29 @@ def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list
             if name in env:
                 raise NotConvertedError(f"write the expression of env.{shortened(name)} in 'with', and import again")
         job.conversion.drop(node, f"'env' of {action.name}: the step does not read it")
-    _set_options(node, scope, action.state, when)
+    _set_options(draft)
     if not (script := action.preparation.get("run")):
         return [scope.step]
-    _note_script(job, script, is_own=False)
+    job.scripts.append(script)
     options = {"name": "Prepare the next step", "when": scope.step["when"], "run": escaped(script)}
     return [action.preparation | options, scope.step]
 
 
-def _set_options(node: MapNode, scope: ExpressionScope, state: str, when: str) -> None:
-    """Set the step's `when`, `timeout`, `may_fail` and `name`. `state` is the keyword from `condition_in`."""
-    step = scope.step
-    parts = [one for one in (state, when) if one not in {"success", "true"}]  # these two are the defaults
-    if len(parts) == 2:
-        step["when"] = parts
-    else:
-        step["when"] = "".join(parts) or None  # the only part, if there is one
-    step["timeout"] = minutes_in(node.get("timeout-minutes"), scope)
-    step["may_fail"] = True if scope.text(as_text(node.get("continue-on-error"))) == "true" else None
-    step["name"] = step.get("name") or _name_of(node, scope)
+def _drop_step_options(job: JobDraft, node: MapNode) -> None:
+    """Report the keys that have no effect because the step's action became a setting of the task."""
+    for key in node.entries.keys() & {"env", "timeout-minutes", "continue-on-error"}:
+        job.conversion.drop(node, f"'{key}' of an action: the action became a task setting, so no step runs")
+
+
+def _set_script(draft: _StepDraft, script: str, cd_lines: Sequence[str] = ()) -> None:
+    """Set the step's `run`: the exports of its `env`, the test of its condition, `cd_lines`, and then `script`."""
+    scope_without_step_env = replace(draft.scope, look_up=draft.job.contexts.look_up)
+    preamble = _exports(draft.env, of_job=scope_without_step_env)
+    if draft.condition.script_test is not None:
+        preamble.append(_exit_unless(draft.condition.script_test, draft.job, draft.scope))
+    preamble += cd_lines
+    text = "".join(f"{line}\n" for line in preamble) + script
+    draft.scope.step["run"] = escaped(text)  # so that it is not read as a Pistage template
 
 
 def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
@@ -327,6 +365,30 @@ def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
         if is_set_by_step:
             raise NotConvertedError(f"'env' both reads and replaces {shortened(name)}: let the script do that")
     return [f"export {exported}"] if exported else []
+
+
+def _exit_unless(condition: RunningTerm, job: JobDraft, scope: ExpressionScope) -> str:
+    """Return a bash line that ends the script successfully unless `condition` holds. Like GitHub, it ignores case."""
+    shell = scope.step.get("shell") or job.task.get("shell") or "bash"
+    if not shell.startswith("bash"):
+        raise NotConvertedError("a condition with values of earlier steps needs bash: test it in the script")
+    return f"(shopt -s nocasematch; {scope.test(condition)}) || exit 0"
+
+
+def _set_options(draft: _StepDraft) -> None:
+    """Set the step's `when`, `timeout`, `may_fail` and `name`."""
+    node = draft.node
+    scope = draft.scope
+    step = scope.step
+    defaults = {"success", "true"}
+    parts = [part for part in (draft.condition.keyword, draft.condition.template) if part not in defaults]
+    if len(parts) == 2:
+        step["when"] = parts
+    else:
+        step["when"] = "".join(parts) or None  # the only part, if there is one
+    step["timeout"] = minutes_in(node.get("timeout-minutes"), scope)
+    step["may_fail"] = True if scope.text(as_text(node.get("continue-on-error"))) == "true" else None
+    step["name"] = step.get("name") or _name_of(node, scope)
 
 
 def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
@@ -348,106 +410,6 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
     return shortened(printable, 100) or None
 
 
-def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, truth: str) -> ActionStep:
-    """Read a `uses` step. `truth` is the condition for `when`, or `_TESTED_BY_SCRIPT`."""
-    uses = as_text(node.get("uses"))
-    name, _, version = uses.partition("@")
-    if name.lower() not in ACTIONS:
-        raise NotConvertedError(f"actions are not run: {hint_for_action(uses) or 'write its commands as run'}")
-    given = inputs_of(as_mapping(node.get("with")))
-    return ActionStep(
-        job=job,
-        scope=scope,
-        at=node,
-        name=name.lower(),
-        version=version,
-        given=given,
-        state=state,
-        is_certain=truth == "true",
-        is_tested_by_script=truth == _TESTED_BY_SCRIPT,
-        id=as_text(node.get("id")),
-    )
-
-
-def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[str, str]) -> tuple[str, list[str]]:
-    """Convert a GitHub Actions `run` step.
-
-    Return the converted script, and any lines that must be prepended to it, such as a `cd`.
-    """
-    if not (source := as_text(node.get("run"))).strip():
-        raise NotConvertedError("a step needs 'run' or 'uses'")
-    shell = scope.text(as_text(node.get("shell")) or job.defaults.get("shell", ""))
-    if shell == "python":
-        source = f"python - <<'END_OF_PYTHON'\n{source.rstrip()}\nEND_OF_PYTHON\n"
-    elif shell and not is_shell(shell.split()[0] if shell.strip() else ""):
-        raise NotConvertedError(f"write the code for '{shortened(shell)}' as 'script', with 'language'")
-    elif shell:
-        # On GitHub, a command with `{0}`, the script's path, gets no default options. So `bash {0}` becomes `bash +e`.
-        scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
-    source = _with_playwright_libraries(_without_set_output(source))
-    script = converted_script(source, scope)
-    _refuse_unsupported(script, {*env, *job.contexts.env})
-    _refuse_conflicting_writes(job, source, env)
-    if name := as_text(node.get("id")):
-        scope.step.setdefault("env", {})["GITHUB_ACTION"] = name  # lets later steps read this step's outputs
-    return script, _enter_directory(job, node, scope)
-
-
-def _without_set_output(source: str) -> str:
-    """Rewrite `echo "::set-output name=a::b"` as `echo >>"$GITHUB_OUTPUT" "a=b"`."""
-    if re.search("%(?:0A|0D|25)", source):  # only `::set-output` decodes these escapes
-        return source
-    return re.sub(r"""\becho (["']?)::set-output name=([\w-]+)::""", r'echo >>"$GITHUB_OUTPUT" \1\2=', source)
-
-
-def _with_playwright_libraries(source: str) -> str:
-    """Make `playwright install` also install the system libraries for browsers, which GitHub's runners come with."""
-    return re.sub(r"\bplaywright install(?![\w-]|.*--with-deps)", r"\g<0> --with-deps", source)
-
-
-def _refuse_conflicting_writes(job: JobDraft, source: str, env: dict[str, str]) -> None:
-    """Raise NotConvertedError if a script writes a variable to $GITHUB_ENV that both its step and its job declare."""
-    # In Pistage, a value written to $GITHUB_ENV overrides only the `env` of the step that wrote it, so the job's `env`
-    # would still win.
-    writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
-    for name in writes:
-        if name in env and name.lower() in job.contexts.env:
-            raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {name}: rename the step's variable")
-
-
-def _enter_directory(job: JobDraft, node: MapNode, scope: ExpressionScope) -> list[str]:
-    """Convert `working-directory`. Set the step's `workdir` if possible, or else return a `cd` line for the script."""
-    directory = as_text(node.get("working-directory")) or job.defaults.get("working-directory", "")
-    term = scope.term(directory)
-    path = scope.text(directory) if scope.is_constant(term) else None
-    # The first component of the path, such as `web` for `/workspace/web/app`.
-    top = posixpath.normpath(path or ".").removeprefix("/workspace/").partition("/")[0]
-    # Pistage creates a `workdir` before the first step, which would break a `mkdir` in an earlier script.
-    may_be_made_earlier = top != "." and any(top in one for one in job.scripts)
-    if path is None or ".." in path or may_be_made_earlier:
-        return [f'cd "{scope.word(term)}" || exit']
-    scope.step["workdir"] = None if top == "." else escaped(path)
-    return []
-
-
-def _refuse_unsupported(script: str, variables: set[str]) -> None:
-    """Raise NotConvertedError if a script needs something that only a runner has. `variables` are set by `env`."""
-    if has_command(script, r"systemctl|snap|service \w+ start"):
-        raise NotConvertedError("containers have no systemd: use 'services'")
-    # A push with GITHUB_TOKEN starts no workflow, whereas one with any other token would start this pipeline again.
-    if has_command(script, "git push"):
-        raise NotConvertedError(
-            "the checkout has no credentials: push with a secret, and keep that from starting a loop"
-        )
-    if found := re.search(r"::(?:set-output|set-env|add-path|save-state)\b", script):
-        raise NotConvertedError(f"{found[0]} has no effect: use $GITHUB_OUTPUT, $GITHUB_ENV or $GITHUB_PATH")
-    known = {name.upper() for name in variables} | set(re.findall(r"\b([A-Z_]+)=", script))
-    for name in re.findall(r"\$\{?((?:GITHUB|RUNNER|ACTIONS)_\w+)", script):
-        if name not in known and not is_set_by(Compat.GITHUB, name):
-            raise NotConvertedError(f"${shortened(name)} is not set here: give it a value in 'env' or 'secrets'")
-
-
-def _note_script(job: JobDraft, script: str, *, is_own: bool) -> None:
-    """Record that a converted step runs `script`. `is_own` means that the user wrote it."""
-    job.scripts.append(script)
-    job.contexts.has_own_script |= is_own
+def _condition_text(term: Term, scope: ExpressionScope) -> str:
+    """Return the shell test or template condition under which `term` is true, or "false" if it never is."""
+    return term.test if isinstance(term, RunningTerm) else scope.planned(term).truth

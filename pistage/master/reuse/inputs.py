@@ -1,10 +1,11 @@
 """Computes the keys for result reuse.
 
-A reuse key identifies a task's inputs, so that an earlier result with the same key can be used instead of running the
-task. This module collects those inputs for the tasks of a run that are due for a reuse decision.
+A reuse key is a hash of a task's inputs: its plan, files, artifacts, dates and the versions of its secrets. An earlier
+result with the same key can be used instead of running the task. This module collects those inputs for the tasks of a
+run that are "due": ready to run, and waiting for that decision.
 
-A run's files come from one of three sources: a commit, a working tree that was uploaded for a remote run
-(`git.remote`), or a local working tree that the master reads directly.
+A pattern in `reuse.paths` is "stale" if it used to match files and now matches none, as after a directory was moved.
+The task then fails: see `stale_patterns`.
 """
 
 from __future__ import annotations
@@ -14,19 +15,19 @@ import json
 from collections.abc import Mapping
 from functools import partial
 from sqlite3 import Row
+from typing import Final
 
 from pistage.core import codec
 from pistage.core import demand as demands
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.runs.cache_owners import CacheOwner
-from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Task
 from pistage.core.plans.registries import registries_of
 from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_OF_REGISTRY, SecretRule
 from pistage.core.reuse.dates import date_variables
-from pistage.core.reuse.files import checked_patterns, digest_of_files, named_files, selecting_patterns
 from pistage.core.reuse.keys import ResultKey, TaskInputs, files_key_of, key_of
 from pistage.core.reuse.obstacles import obstacles_of
 from pistage.core.values.parameters import loads
@@ -34,11 +35,14 @@ from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.stale_patterns import StalePatterns, failure_for, passes_to_compare
 from pistage.master.reuse.contents import ContentDigests, Patterns
+from pistage.master.reuse.run_files import RunFileReader, is_of_local_tree
 from pistage.master.secrets.attempt_secrets import refuse_unless_for_task
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import file_queries, reuse_queries
 from pistage.master.state.queries.repositories.result_queries import LastPass
-from pistage.value import Frozen, field, replace
+from pistage.value import Frozen, replace
+
+_PATHS_KEY: Final = "reuse.paths"  # the key of the pipeline file that error messages name
 
 
 class DueRun(Frozen):
@@ -59,7 +63,7 @@ class DueRun(Frozen):
 
 
 class KeyedTask(Frozen):
-    """A task with its reuse key: a hash of its inputs, by which a reusable earlier result is found.
+    """A task with its reuse key.
 
     The task's runtime expressions have been evaluated. `files` is set only for a run that uses a local working tree
     instead of a commit. It is the digest of the task's input files, which the agent must confirm.
@@ -71,18 +75,8 @@ class KeyedTask(Frozen):
     files_key: str = ""  # a hash of only the task and its files, by which a failure invalidates its earlier results
 
 
-class _Files(Frozen):
-    """The files that a task's `reuse.paths` select: their digest, and which patterns have matched."""
-
-    digest: str = ""
-    empty: Patterns = ()  # the patterns that select no file
-    selecting: Patterns = ()  # the patterns that do select files
-    # For a local working tree, a short digest of each file, to tell the user later which file has changed.
-    named: Mapping[str, str] = field(default_factory=dict)
-
-
 class KeyMaker:
-    """Computes reuse keys for the tasks of a run: hashes of their inputs, used to find earlier results.
+    """Computes reuse keys for the tasks of a run.
 
     Each set of input files is read only once per instance. Use an instance for one round of reuse decisions.
     """
@@ -91,16 +85,15 @@ class KeyMaker:
         self._replica = replica
         self._contents = contents
         self._run = run
-        # By the patterns, and by whether a local working tree's submodules are included (always False for a commit).
-        self._files: dict[tuple[Patterns, bool], _Files] = {}
-        self._problem: PistageError | None = None  # error from reading the commit, which is not retried in this round
-        self._stale: StalePatterns | None = None  # compares with earlier commits; None unless the run is of a commit
+        self._file_reader = RunFileReader(contents, run.git, run.repository, run.patterns)
+        # Finds stale patterns by a comparison with earlier commits. It is None unless the run is of a commit.
+        self._stale_patterns: StalePatterns | None = None
         if run.repository is not None and run.git is not None and run.git.remote is None:
             list_files = partial(contents.list_earlier_files, run.repository)
-            self._stale = StalePatterns(list_files, run.git, run.last_passes, retry_of=run.retry_of)
+            self._stale_patterns = StalePatterns(list_files, run.git, run.last_passes, retry_of=run.retry_of)
 
     async def check_patterns(self, task: Task, pass_name: str) -> tuple[Patterns, str]:
-        """Check whether a pattern in a task's `reuse.paths` used to match files but matches none in this run.
+        """Check a task's `reuse.paths` for stale patterns.
 
         Returns the patterns that do match files, and an error message with which the task must fail, or "" if all is
         well. The check works even for a task that cannot reuse results. `pass_name` is the name under which the task's
@@ -108,34 +101,21 @@ class KeyMaker:
         """
         if task.reuse is None:
             return (), ""
-        key = "reuse.paths"  # the key of the pipeline file that error messages name
         patterns = task.reuse.paths
         try:
-            files = await self._files_of(task)
+            files = await self._file_reader.files_of(task)
         except PistageError as problem:
-            if self._stale is None:
+            if self._stale_patterns is None:
                 return (), ""
-            return (), self._stale.failure_if_unknown(key, patterns, problem)
-        if self._stale is not None:
-            return files.selecting, await self._stale.failure(key, pass_name, patterns, files.empty)
+            return (), self._stale_patterns.failure_if_unknown(_PATHS_KEY, patterns, problem)
+        if self._stale_patterns is not None:
+            return files.selecting, await self._stale_patterns.failure(_PATHS_KEY, pass_name, patterns, files.empty)
         # `--fresh` skips this check, because a working tree may have switched to a branch that never had the files.
         empty = () if task.reuse.is_fresh else files.empty
-        return files.selecting, self._failure_in_working_tree(key, pass_name, empty)
-
-    def _failure_in_working_tree(self, key: str, pass_name: str, empty: Patterns) -> str:
-        """Return an error message if one of the `empty` patterns matched files when the task last passed, or "".
-
-        A working tree has no earlier commit to compare with, so this uses the patterns that were recorded at that pass.
-        """
-        for last, suspects in passes_to_compare(self._run.last_passes, pass_name, empty).items():
-            matched_before = [one for one in suspects if one in last.patterns]
-            failure = failure_for(key, pass_name, matched_before, last)
-            if failure:
-                return f"{failure}; --fresh accepts the working tree as it is"
-        return ""
+        return files.selecting, self._failure_in_working_tree(pass_name, empty)
 
     async def keyed(self, due: Row, task: Task) -> KeyedTask:
-        """Compute a task's reuse key: a hash of its inputs, by which a reusable earlier result is found.
+        """Compute a task's reuse key.
 
         `due` is the task's database row, and `task` is `resolved_task(due)`. Raises PistageError, with a message for
         users, if the task cannot reuse results.
@@ -146,9 +126,9 @@ class KeyMaker:
             raise PistageError(Code.CONFLICT, obstacle.reason)
         async with self._replica.reader.snapshot() as snapshot:
             secrets = await _secret_versions(snapshot, run, due["position"], task)
-            stored = await file_queries.files_at_start(snapshot, run["id"], task)
-        files = await self._files_of(task)
-        artifacts = await self._contents.of_artifacts(stored)
+            stored_files = await file_queries.files_at_start(snapshot, run["id"], task)
+        files = await self._file_reader.files_of(task)
+        artifacts = await self._contents.of_artifacts(stored_files)
         owner = self._run.owners[due["position"]]
         # The scope keeps results apart: by owner, and by whether the run has a Git context ("True" if it has none).
         inputs = TaskInputs(
@@ -157,7 +137,7 @@ class KeyMaker:
             matrix=texts_of(loads(due["matrix"] or "{}")),
             files=files.digest,
             artifacts=artifacts,
-            aliases=tuple(one.alias for one in stored if one.alias),
+            aliases=tuple(one.alias for one in stored_files if one.alias),
             secrets=secrets,
             dates=self._dates_of(task),
             # Release 0.5.0 stored artifacts without the symbolic links that lead out of them. This changes the key of
@@ -165,7 +145,7 @@ class KeyMaker:
             has_outer_links=bool(task.artifacts),
         )
         key = await asyncio.to_thread(key_of, inputs)
-        is_of_tree = self._run.git is not None and _is_of_local_tree(self._run.git)
+        is_of_tree = self._run.git is not None and is_of_local_tree(self._run.git)
         # `key.inputs` serves only to tell the user later what has changed, so adding to it leaves the hash as it is.
         key = replace(key, inputs={**key.inputs, **files.named})
         return KeyedTask(
@@ -175,51 +155,23 @@ class KeyMaker:
             files_key=files_key_of((owner.project, owner.pipeline, owner.repository_id), task.name, files.digest),
         )
 
+    def _failure_in_working_tree(self, pass_name: str, empty: Patterns) -> str:
+        """Return an error message if one of the `empty` patterns matched files when the task last passed, or "".
+
+        A working tree has no earlier commit to compare with, so this uses the patterns that were recorded at that pass.
+        """
+        for last_pass, suspects in passes_to_compare(self._run.last_passes, pass_name, empty).items():
+            matched_before = [pattern for pattern in suspects if pattern in last_pass.patterns]
+            failure = failure_for(_PATHS_KEY, pass_name, matched_before, last_pass)
+            if failure:
+                return f"{failure}; --fresh accepts the working tree as it is"
+        return ""
+
     def _dates_of(self, task: Task) -> dict[str, str]:
         """Return the task's date variables, and for a scheduled run also its scheduled time (the column `nominal`)."""
         dates = date_variables(task, self._run.scheduled, self._run.git)
         nominal = self._run.row["nominal"]
         return dates if nominal is None else dates | {"PISTAGE_SCHEDULED_AT": str(nominal)}
-
-    async def _files_of(self, task: Task) -> _Files:
-        git = self._run.git
-        if task.checkout is None or task.reuse is None or git is None:
-            return _Files()
-        patterns = task.reuse.paths
-        is_of_tree = _is_of_local_tree(git)
-        has_submodules = is_of_tree and task.checkout.has_submodules
-        wanted = (patterns, has_submodules)
-        if wanted in self._files:
-            return self._files[wanted]
-        if is_of_tree:
-            digests = await self._contents.of_tree(git.directory, patterns, has_submodules=has_submodules)
-            self._files[wanted] = await asyncio.to_thread(_of_tree, digests, patterns)
-        else:
-            await self._read_commit(git)
-        return self._files[wanted]
-
-    async def _read_commit(self, git: GitFacts) -> None:
-        """Fill `_files` for the patterns of all the run's tasks, from one listing of its commit or uploaded tree."""
-        if self._run.repository is None:
-            raise PistageError(Code.NOT_FOUND, "its repository was removed")
-        if self._problem is None:  # after one failure, the same error is raised for the run's other tasks
-            try:
-                await self._select_files(self._run.repository, git)
-            except PistageError as problem:
-                self._problem = PistageError(problem.code, f"the files of the commit are unknown: {problem}")
-        if self._problem is not None:
-            raise self._problem
-
-    async def _select_files(self, repository: StoredRepository, git: GitFacts) -> None:
-        if git.remote is None:
-            found = await self._contents.selections(repository, git.commit, self._run.patterns)
-        else:
-            found = await self._contents.of_upload(git.remote.bundle, self._run.patterns)
-        has_submodules = False  # as in `_files_of`, this applies only to a local working tree
-        for patterns, one in zip(self._run.patterns, found, strict=True):
-            # `checked_patterns` leaves out `one.empty`, and those that are never outdated, such as `!` exclusions.
-            selecting = checked_patterns(patterns, without=one.empty)
-            self._files[patterns, has_submodules] = _Files(digest=one.digest, empty=one.empty, selecting=selecting)
 
 
 def resolved_task(due: Row) -> Task:
@@ -230,20 +182,6 @@ def resolved_task(due: Row) -> Task:
     return replace(task, name=due["name"], constraints=demands.from_json(due["demand"]).constraints)
 
 
-def _is_of_local_tree(git: GitFacts) -> bool:
-    return git.event is GitEvent.LOCAL and git.remote is None
-
-
-def _of_tree(digests: Mapping[str, str], patterns: Patterns) -> _Files:
-    selecting = selecting_patterns(patterns, digests)
-    return _Files(
-        digest=digest_of_files(sorted(digests), digests),
-        empty=tuple(one for one in patterns if one not in selecting),
-        selecting=selecting,
-        named=named_files(digests),
-    )
-
-
 async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Task) -> dict[str, str]:
     """Return the versions of a task's secrets, by name.
 
@@ -252,14 +190,14 @@ async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Ta
     """
     names = {one.name for one in task.secret_uses()}
     # A registry login is a secret that a task uses without naming it. An untrusted run must be allowed these too.
-    logins = {SECRET_OF_REGISTRY + one for one in registries_of(task)} if run["is_untrusted"] else set()
+    registry_logins = {SECRET_OF_REGISTRY + one for one in registries_of(task)} if run["is_untrusted"] else set()
     if run["is_untrusted"] and task.checkout is not None and task.checkout.has_submodules:
         raise PistageError(Code.FORBIDDEN, "an untrusted run gets no credentials for submodules")
-    asked = names | logins
+    all_names = names | registry_logins
     # `known` maps each existing secret's name to its version and the JSON of its rule.
-    known = await reuse_queries.secrets(snapshot, run["project"], asked, run["id"], position) if asked else {}
+    known = await reuse_queries.secrets(snapshot, run["project"], all_names, run["id"], position) if all_names else {}
     rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, rule) for name, (_, rule) in known.items()}
-    if any(not rules[name].allows_untrusted for name in logins & rules.keys()):
+    if any(not rules[name].allows_untrusted for name in registry_logins & rules.keys()):
         raise PistageError(Code.FORBIDDEN, "an untrusted run does not get the registry login for its image")
     if names:
         await refuse_unless_for_task(snapshot, run["id"], position, rules)

@@ -1,6 +1,8 @@
 """The SQLite database of the replicated state, `state.db`.
 
-`StateDatabase` is the only writer, and applies committed Raft entries. Any asyncio task can read through `Reader`.
+`StateDatabase` is the only writer. It applies committed Raft entries in batches, one transaction for each. `apply`
+blocks, but `prepare` can first do most of its work in short slices on the event loop. Any asyncio task can read the
+database through `Reader`, which lends out `Snapshot` views.
 
 Two logs are involved: the Raft log, and SQLite's write-ahead log (WAL). `PageChecksums` keeps a checksum of every page
 of the database file. A checkpoint changes that file, so the writer opens, checkpoints and closes the database through
@@ -20,18 +22,17 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from contextlib import asynccontextmanager, closing, contextmanager
 from enum import Enum, auto
 from functools import partial
-from hashlib import blake2b
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from pistage import platforms, raft
 from pistage.core import limits, machine
 from pistage.core.commands import AuditEntry, Command, TurnBack
-from pistage.core.commands.versions import REASON_CODES_SINCE
 from pistage.core.machine import Outcome, Subject
 from pistage.errors import PistageError
 from pistage.master.state import unpacked_runs
 from pistage.master.state.checksums import PageChecksums, damaged, is_disk_full, open_error, open_read_only
+from pistage.master.state.digests import next_digest
 from pistage.master.state.directories import disk_full, sync_directory
 from pistage.master.state.page_copy import INCREMENTAL, read_layout, size_of
 from pistage.master.state.progress import ProgressLog
@@ -51,9 +52,6 @@ _VACUUM_STEP_S = 0.02
 _STEPS_PER_REPORT = 100_000  # instructions of SQLite's virtual machine between two progress reports
 _SMALL_ENTRY_BYTES = 16 * limits.KIB
 _UNWRITTEN_PAGES = 4_000  # dirty pages in a transaction before SQLite spills some ahead of the commit
-#: The fields of a command's result that contain messages.
-_MESSAGE_FIELDS = frozenset({"audited", "change", "refused", "verdicts"})
-_CANONICAL_JSON = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
 _READERS = 4  # read connections, each with a thread for long queries; further reads wait
 
 
@@ -73,17 +71,20 @@ class VacuumResult(Enum):
     NEEDS_REBUILD = auto()  # the file of an earlier release is half empty, and cannot shrink in place
 
 
-class _OpenBatch(Mutable, kw_only=False):
-    """The progress of a SQLite transaction that is not yet committed: how far it has applied the Raft log, and the
-    outcome and state digest of each entry.
-    """
+class _ClusterSettings(NamedTuple):
+    """The values in the state that `StateDatabase` also keeps in attributes of the same names."""
 
-    position: machine.Position
-    outcomes: list[Outcome] = field(default_factory=list)
+    command_version: int
+    log_forgotten_to: int
+
+
+class _OpenBatch(Mutable, kw_only=False):
+    """A batch of Raft entries whose transaction is not yet committed."""
+
+    position: machine.Position  # in the Raft log, after the entries that have been applied so far
+    outcomes: list[Outcome] = field(default_factory=list)  # one for each of these entries
     digests: list[bytes] = field(default_factory=list)
-    # The state's `command_version` and `log_forgotten_to` after this batch. Set once all entries are applied and only
-    # the commit remains.
-    settings: tuple[int, int] | None = None
+    final_settings: _ClusterSettings | None = None  # None until only the commit remains
 
 
 class StateDatabase:
@@ -96,29 +97,15 @@ class StateDatabase:
         """
         self.path = path
         self._is_stopping = threading.Event()
-        self._sums = PageChecksums(path)
-        damage_marker = _damage_path(path)
+        self._checksums = PageChecksums(path)
+        damage_marker = _damage_marker_path(path)
         if damage_marker.exists():
             raise damaged(path, damage_marker.read_text(encoding="utf-8").strip())
         try:
-            # The state must be at least as recent as its last checkpoint, if it has had one.
-            checkpointed_index = self._sums.verify()
-            if checkpointed_index:
-                with closing(open_read_only(path)) as db:
-                    applied_index = machine.position(db).index
-                    if applied_index < checkpointed_index:
-                        wal = path.with_name(f"{path.name}-wal")
-                        raise damaged(wal, f"the entries after index {applied_index} are missing")
+            self._verify_files()
             # No timeout: there is no other writer, and a checkpoint must not wait for a reader.
-            self._db = self._sums.opened(timeout_s=0, cached_statements=512)
-            if not size_of(path):  # SQLite can enable this only in an empty file
-                self._db.execute("PRAGMA auto_vacuum = INCREMENTAL")
-            self._db.execute("PRAGMA secure_delete = ON")  # snapshots copy free pages too
-            self._db.execute("PRAGMA journal_mode = WAL")
-            # After a power loss, the latest changes are replayed from the Raft log.
-            self._db.execute("PRAGMA synchronous = NORMAL")
-            self._db.execute("PRAGMA wal_autocheckpoint = 0")
-            self._db.execute(f"PRAGMA cache_spill = {_UNWRITTEN_PAGES}")
+            self._db = self._checksums.opened(timeout_s=0, cached_statements=512)
+            self._configure()
             self._migrate()
             self.position = machine.position(self._db)
         except sqlite3.DatabaseError as error:
@@ -130,23 +117,11 @@ class StateDatabase:
             self.position = replace(self.position, membership=membership)
         self.command_version = machine.command_version(self._db)
         self.log_forgotten_to = machine.log_forgotten_to(self._db)  # older Raft log entries must be deleted
-        # The next checkpoint is due at this size of the WAL (`_sums.log_bytes`), or at this Raft log index.
+        # The next checkpoint is due at this size of the WAL (`_checksums.log_bytes`), or at this Raft log index.
         self._checkpoint_at_bytes = 0
         self._checkpoint_at_index = 0
         self._is_vacuuming = False
         self.checkpoint()
-
-    def _migrate(self) -> None:
-        progress = ProgressLog(f"migrating {self.path}")
-
-        def report() -> None:
-            progress.note(f"{self._sums.log_bytes // limits.MIB:,} MiB written")
-
-        self._db.set_progress_handler(report, _STEPS_PER_REPORT)
-        self._db.execute("BEGIN IMMEDIATE")
-        machine.create_tables(self._db)
-        self._db.execute("COMMIT")
-        self._db.set_progress_handler(None, 0)
 
     @classmethod
     def open_fetched(cls, path: Path) -> StateDatabase:
@@ -172,14 +147,14 @@ class StateDatabase:
         until_s = time.monotonic() + slice_s
         try:
             if self._prepared is None:
-                self._prepared = self._begin(undo_in="MEMORY")  # writing to a file could block the event loop
+                self._prepared = self._begin_batch(temp_store="MEMORY")  # writing to a file could block the event loop
             batch = self._prepared
             for entry in entries[len(batch.outcomes) :]:  # continue after the entries of earlier calls
                 with self._budget.enforced():
-                    self._add(batch, entry)
+                    self._add_to_batch(batch, entry)
                 if time.monotonic() > until_s and entry is not entries[-1]:
                     return True
-            batch.settings = self._finish(batch)
+            batch.final_settings = self._finish_batch(batch)
         except BaseException as error:
             self._roll_back()
             # Leave these cases to `apply`, which has no step budget and waits for free space.
@@ -207,80 +182,6 @@ class StateDatabase:
             raise disk_full()
         self._checkpoint_if_due()
 
-    def _apply_unless_full(self, entries: Sequence[raft.Entry]) -> AppliedBatch | None:
-        try:
-            return self._apply(entries)
-        except sqlite3.OperationalError as error:
-            if not is_disk_full(error, self.path):
-                raise
-            return None
-
-    def _apply(self, entries: Sequence[raft.Entry]) -> AppliedBatch:
-        batch = self._prepared or self._begin(undo_in="DEFAULT")
-        try:
-            for entry in entries[len(batch.outcomes) :]:
-                self._add(batch, entry)
-            if batch.settings is None:
-                batch.settings = self._finish(batch)
-            self._db.execute("COMMIT")
-        finally:
-            self._roll_back()  # after the commit, this only resets `_prepared`
-        self.position = batch.position
-        self.command_version, self.log_forgotten_to = batch.settings
-        return AppliedBatch(batch.outcomes, tuple(batch.digests))
-
-    def _begin(self, *, undo_in: str) -> _OpenBatch:
-        """Start the SQLite transaction in which a batch of Raft entries is applied.
-
-        To roll back a single rejected command, SQLite writes an undo journal. `undo_in` is the value for SQLite's
-        `temp_store` pragma, which selects where the journal is stored. With SQLite's default, the journal moves from
-        memory to a file above 64 KiB.
-        """
-        self._db.execute(f"PRAGMA temp_store = {undo_in}")
-        self._db.execute("BEGIN IMMEDIATE")
-        return _OpenBatch(self.position)
-
-    def _add(self, batch: _OpenBatch, entry: raft.Entry) -> None:
-        if entry.index != batch.position.index + 1:
-            raise AssertionError(f"entry {entry.index} is not the one after {batch.position.index}")
-        batch.position, outcome = self._apply_one(batch.position, entry)
-        batch.outcomes.append(outcome)
-        batch.digests.append(batch.position.digest)
-
-    def _finish(self, batch: _OpenBatch) -> tuple[int, int]:
-        """Store the batch's position in the Raft log, and return its `settings`."""
-        machine.set_position(self._db, batch.position)
-        return machine.command_version(self._db), machine.log_forgotten_to(self._db)
-
-    def _roll_back(self) -> None:
-        """Discard any uncommitted changes."""
-        self._prepared = None
-        if self._db.in_transaction:
-            self._db.execute("ROLLBACK")
-
-    def _apply_one(self, position: machine.Position, entry: raft.Entry) -> tuple[machine.Position, Outcome]:
-        outcome = Outcome(index=entry.index)
-        at = position.at
-        membership = position.membership
-        match entry.kind:
-            case raft.EntryKind.NORMAL:
-                command, audited = _command_in(entry)
-                outcome = machine.apply(self._db, entry.index, command, audited)
-                # `at` is the log's clock, which only `TurnBack` moves backwards.
-                at = command.at if isinstance(command, TurnBack) else max(at, command.at)
-            case raft.EntryKind.CONFIG:
-                membership = entry.payload.decode()
-                outcome = Outcome(index=entry.index, subjects=(Subject("master"),))
-                machine.delete_former_masters(self._db, raft.Membership.decode(entry.payload).members)
-            case raft.EntryKind.NOOP:
-                pass
-        # Masters older than `REASON_CODES_SINCE` include the wording of messages in the digest, so this master must do
-        # the same until all are upgraded. Most outcomes have no text, and testing that first saves the version query.
-        has_message = _has_text(outcome) and machine.command_version(self._db) < REASON_CODES_SINCE
-        digest = _digest(position.digest, entry, outcome, has_message=has_message)
-        position = machine.Position(index=entry.index, term=entry.term, digest=digest, at=at, membership=membership)
-        return position, outcome
-
     def checkpoint(self) -> None:
         """Make the applied Raft entries durable on disk by running a SQLite checkpoint.
 
@@ -288,22 +189,12 @@ class StateDatabase:
         checkpoint, `durable_index` stays unchanged.
         """
         try:
-            if self._sums.checkpoint(self._db, self.position.index):
+            if self._checksums.checkpoint(self._db, self.position.index):
                 self.durable_index = self.position.index
         except (OSError, sqlite3.OperationalError) as error:
             if not is_disk_full(error, self.path):
                 raise
             log.warning("the disk is full: the state checkpoint failed and will be retried")
-
-    def _checkpoint_if_due(self) -> None:
-        # Checkpoint early if Raft log entries are waiting to be deleted, which requires that the state is durable.
-        forgets_log = self.log_forgotten_to > self.durable_index
-        is_wal_large = self._sums.log_bytes >= self._checkpoint_at_bytes
-        if forgets_log or is_wal_large or self.position.index >= self._checkpoint_at_index:
-            self.checkpoint()
-            # Wait the full interval even if a reader blocked the checkpoint, instead of retrying with every batch.
-            self._checkpoint_at_bytes = self._sums.log_bytes + _CHECKPOINT_BYTES
-            self._checkpoint_at_index = self.position.index + _CHECKPOINT_ENTRIES
 
     def vacuum(self) -> VacuumResult:
         """Return some free pages to the file system, in one short step, if the file has enough of them.
@@ -321,14 +212,154 @@ class StateDatabase:
         if not self._is_vacuuming:
             return VacuumResult.DONE
         # Checkpoint at the end of the vacuum, and whenever its steps have made the WAL large.
-        if not free or self._sums.log_bytes >= _CHECKPOINT_BYTES:
+        if not free or self._checksums.log_bytes >= _CHECKPOINT_BYTES:
             self.checkpoint()  # shrinks the file
-            if self._sums.log_bytes:  # a reader or a full disk prevents it, and the WAL must not keep growing
+            if self._checksums.log_bytes:  # a reader or a full disk prevents it, and the WAL must not keep growing
                 return VacuumResult.BLOCKED
         if not free:
             self._is_vacuuming = False
             return VacuumResult.DONE
         return self._free_some_pages(free)
+
+    def verify(self, is_cancelled: Callable[[], bool]) -> None:
+        """Raise DamagedError if a page of the file does not match its checksum. Thread-safe."""
+        with closing(open_read_only(self.path)) as db:
+            db.execute("BEGIN")
+            _, pages, _, _ = read_layout(db)
+            PageChecksums(self.path).verify_in_read(self._db.file, pages, is_cancelled)
+
+    def mark_damaged(self, reason: str) -> None:
+        """Mark this state as diverged from the other masters, so that no master opens it again."""
+        try:
+            with _damage_marker_path(self.path).open("w", encoding="utf-8") as file:
+                file.write(reason + "\n")
+                file.flush()
+                platforms.sync_file(file.fileno())
+            sync_directory(self.path.parent)
+        except OSError as error:  # this master stops anyway, and the others will detect the divergence again
+            log.error("%s is damaged, but the marker file for that could not be written: %s", self.path, error)
+
+    def stop_waiting_for_space(self) -> None:
+        """Interrupt an `apply` call that is waiting for disk space. Thread-safe."""
+        self._is_stopping.set()
+
+    def close(self) -> None:
+        """Close the database. All readers must be closed first."""
+        self._roll_back()
+        self._checksums.close(self._db, self.position.index)
+
+    def _verify_files(self) -> None:
+        """Raise DamagedError if the state fails its checksums, or is older than its last checkpoint."""
+        checkpointed_index = self._checksums.verify()
+        if not checkpointed_index:
+            return
+        with closing(open_read_only(self.path)) as db:
+            applied_index = machine.position(db).index
+            if applied_index < checkpointed_index:
+                wal = self.path.with_name(f"{self.path.name}-wal")
+                raise damaged(wal, f"the entries after index {applied_index} are missing")
+
+    def _configure(self) -> None:
+        if not size_of(self.path):  # SQLite can enable this only in an empty file
+            self._db.execute("PRAGMA auto_vacuum = INCREMENTAL")
+        self._db.execute("PRAGMA secure_delete = ON")  # snapshots copy free pages too
+        self._db.execute("PRAGMA journal_mode = WAL")
+        # After a power loss, the latest changes are replayed from the Raft log.
+        self._db.execute("PRAGMA synchronous = NORMAL")
+        self._db.execute("PRAGMA wal_autocheckpoint = 0")
+        self._db.execute(f"PRAGMA cache_spill = {_UNWRITTEN_PAGES}")
+
+    def _migrate(self) -> None:
+        progress = ProgressLog(f"migrating {self.path}")
+
+        def report() -> None:
+            progress.note(f"{self._checksums.log_bytes // limits.MIB:,} MiB written")
+
+        self._db.set_progress_handler(report, _STEPS_PER_REPORT)
+        self._db.execute("BEGIN IMMEDIATE")
+        machine.create_tables(self._db)
+        self._db.execute("COMMIT")
+        self._db.set_progress_handler(None, 0)
+
+    def _apply_unless_full(self, entries: Sequence[raft.Entry]) -> AppliedBatch | None:
+        try:
+            return self._apply(entries)
+        except sqlite3.OperationalError as error:
+            if not is_disk_full(error, self.path):
+                raise
+            return None
+
+    def _apply(self, entries: Sequence[raft.Entry]) -> AppliedBatch:
+        batch = self._prepared or self._begin_batch(temp_store="DEFAULT")
+        try:
+            for entry in entries[len(batch.outcomes) :]:
+                self._add_to_batch(batch, entry)
+            if batch.final_settings is None:
+                batch.final_settings = self._finish_batch(batch)
+            self._db.execute("COMMIT")
+        finally:
+            self._roll_back()  # after the commit, this only resets `_prepared`
+        self.position = batch.position
+        self.command_version, self.log_forgotten_to = batch.final_settings
+        return AppliedBatch(batch.outcomes, tuple(batch.digests))
+
+    def _begin_batch(self, *, temp_store: str) -> _OpenBatch:
+        """Start the SQLite transaction in which a batch of Raft entries is applied.
+
+        To roll back a single rejected command, SQLite writes an undo journal. The pragma `temp_store` selects where:
+        with "DEFAULT", the journal moves from memory to a file above 64 KiB.
+        """
+        self._db.execute(f"PRAGMA temp_store = {temp_store}")
+        self._db.execute("BEGIN IMMEDIATE")
+        return _OpenBatch(self.position)
+
+    def _add_to_batch(self, batch: _OpenBatch, entry: raft.Entry) -> None:
+        if entry.index != batch.position.index + 1:
+            raise AssertionError(f"entry {entry.index} is not the one after {batch.position.index}")
+        batch.position, outcome = self._apply_entry(batch.position, entry)
+        batch.outcomes.append(outcome)
+        batch.digests.append(batch.position.digest)
+
+    def _apply_entry(self, position: machine.Position, entry: raft.Entry) -> tuple[machine.Position, Outcome]:
+        outcome = Outcome(index=entry.index)
+        at = position.at
+        membership = position.membership
+        match entry.kind:
+            case raft.EntryKind.NORMAL:
+                command, audited = _command_in(entry)
+                outcome = machine.apply(self._db, entry.index, command, audited)
+                # `at` is the log's clock, which only `TurnBack` moves backwards.
+                at = command.at if isinstance(command, TurnBack) else max(at, command.at)
+            case raft.EntryKind.CONFIG:
+                membership = entry.payload.decode()
+                outcome = Outcome(index=entry.index, subjects=(Subject("master"),))
+                machine.delete_former_masters(self._db, raft.Membership.decode(entry.payload).members)
+            case raft.EntryKind.NOOP:
+                pass
+        digest = next_digest(self._db, position.digest, entry, outcome)
+        position = machine.Position(index=entry.index, term=entry.term, digest=digest, at=at, membership=membership)
+        return position, outcome
+
+    def _finish_batch(self, batch: _OpenBatch) -> _ClusterSettings:
+        """Store the batch's position in the Raft log, and read the settings that apply once it is committed."""
+        machine.set_position(self._db, batch.position)
+        return _ClusterSettings(machine.command_version(self._db), machine.log_forgotten_to(self._db))
+
+    def _roll_back(self) -> None:
+        """Discard any uncommitted changes."""
+        self._prepared = None
+        if self._db.in_transaction:
+            self._db.execute("ROLLBACK")
+
+    def _checkpoint_if_due(self) -> None:
+        # Checkpoint early if Raft log entries are waiting to be deleted, which requires that the state is durable.
+        awaits_log_deletion = self.log_forgotten_to > self.durable_index
+        is_wal_large = self._checksums.log_bytes >= self._checkpoint_at_bytes
+        if awaits_log_deletion or is_wal_large or self.position.index >= self._checkpoint_at_index:
+            self.checkpoint()
+            # Wait the full interval even if a reader blocked the checkpoint, instead of retrying with every batch.
+            self._checkpoint_at_bytes = self._checksums.log_bytes + _CHECKPOINT_BYTES
+            self._checkpoint_at_index = self.position.index + _CHECKPOINT_ENTRIES
 
     def _free_some_pages(self, free: int) -> VacuumResult:
         until_s = time.monotonic() + _VACUUM_STEP_S
@@ -346,79 +377,6 @@ class StateDatabase:
         finally:
             self._roll_back()
         return VacuumResult.UNFINISHED
-
-    def verify(self, is_cancelled: Callable[[], bool]) -> None:
-        """Raise DamagedError if a page of the file does not match its checksum. Thread-safe."""
-        with closing(open_read_only(self.path)) as db:
-            db.execute("BEGIN")
-            _, pages, _, _ = read_layout(db)
-            PageChecksums(self.path).verify_in_read(self._db.file, pages, is_cancelled)
-
-    def mark_damaged(self, reason: str) -> None:
-        """Mark this state as diverged from the other masters, so that no master opens it again."""
-        try:
-            with _damage_path(self.path).open("w", encoding="utf-8") as file:
-                file.write(reason + "\n")
-                file.flush()
-                platforms.sync_file(file.fileno())
-            sync_directory(self.path.parent)
-        except OSError as error:  # this master stops anyway, and the others will detect the divergence again
-            log.error("%s is damaged, but the marker file for that could not be written: %s", self.path, error)
-
-    def stop_waiting_for_space(self) -> None:
-        """Interrupt an `apply` call that is waiting for disk space. Thread-safe."""
-        self._is_stopping.set()
-
-    def close(self) -> None:
-        """Close the database. All readers must be closed first."""
-        self._roll_back()
-        self._sums.close(self._db, self.position.index)
-
-
-def _damage_path(path: Path) -> Path:
-    return path.with_name("refused")
-
-
-def _command_in(entry: raft.Entry) -> tuple[Command, AuditEntry | None]:
-    try:
-        return unpack_entry(entry.payload)
-    except PistageError as error:
-        # Skipping the command would make this state diverge, so the master must stop and be upgraded.
-        raise RuntimeError(f"entry {entry.index} holds a command that this version does not know: {error}") from None
-
-
-def _digest(before: bytes, entry: raft.Entry, outcome: Outcome, *, has_message: bool) -> bytes:
-    """Return the state digest after applying a Raft entry: a hash of the previous digest (`before`), the entry and its
-    outcome.
-
-    All masters must compute the same digest at a given log index, so a difference reveals that their states have
-    diverged. The wording of messages is hashed only if `has_message` is set.
-    """
-    value = {}
-    for key, one in outcome.value.items():
-        drops_wording = key in _MESSAGE_FIELDS and not has_message
-        value[key] = _without_wording(one) if drops_wording else one
-    error = outcome.error
-    hashed_error = None if error is None else [error.code, error.message if has_message else ""]
-    result = [value, hashed_error]
-    head = b"%d.%d." % (entry.index, entry.term)
-    encoded = _CANONICAL_JSON.encode(result).encode()
-    return blake2b(b"".join((before, head, entry.payload, encoded)), digest_size=16).digest()
-
-
-def _has_text(outcome: Outcome) -> bool:
-    """Return whether an outcome has an error, or a string in one of its `_MESSAGE_FIELDS`."""
-    message_fields = (one for key, one in outcome.value.items() if key in _MESSAGE_FIELDS)
-    return outcome.error is not None or any(_without_wording(one) != one for one in message_fields)
-
-
-def _without_wording(value: object) -> object:
-    """Replace each string in a JSON value, except the keys, with whether it has any text."""
-    if isinstance(value, dict):
-        return {key: _without_wording(one) for key, one in value.items()}
-    if isinstance(value, list | tuple):
-        return [_without_wording(one) for one in value]
-    return bool(value) if isinstance(value, str) else value
 
 
 def connect_reader(path: Path) -> sqlite3.Connection:
@@ -451,30 +409,29 @@ class Snapshot:
     A short query may complete without yielding to the event loop.
 
     The details of an old run, such as its tasks and attempts, may be "compacted": compressed, and removed from the
-    ordinary tables. To query them, get a view from `of_runs`. If one of those runs is compacted, the view has a scope.
-    It unpacks the details of the runs in its scope, and redirects its queries to them. Otherwise its scope is empty,
-    and queries run unchanged.
+    ordinary tables. To query them, get a view from `of_runs`. If one of those runs is compacted, the view unpacks
+    their details into in-memory tables, and redirects its queries to these tables.
     """
 
     def __init__(self, db: ReadConnection) -> None:
         self._db = db
         self._unpacked = unpacked_runs.UnpackedRuns()
-        self._scopes: dict[tuple[str, ...], tuple[str, ...]] = {}  # by the argument of `of_runs`
-        self._scope: tuple[str, ...] = ()  # if not empty, the only runs whose details this view has
+        self._runs_to_unpack: tuple[str, ...] = ()  # empty if this view reads the ordinary tables
+        self._runs_to_unpack_cache: dict[tuple[str, ...], tuple[str, ...]] = {}  # by the argument of `of_runs`
 
     async def of_runs(self, run_ids: Iterable[str]) -> Snapshot:
         """Return a view that has the details of these runs, even if they are compacted.
 
         The view also has the runs whose tasks they carried over or reused. It may lack the details of any other run.
         """
-        asked = tuple(run_ids)
-        if asked not in self._scopes:
+        requested = tuple(run_ids)
+        if requested not in self._runs_to_unpack_cache:
             self._db.begin()  # or a run could be compacted between two queries
-            runs = await self.rows(unpacked_runs.SCOPE, (json.dumps(asked),))
+            runs = await self.rows(unpacked_runs.SCOPE, (json.dumps(requested),))
             is_any_compacted = any(is_compacted for _, is_compacted in runs)
-            self._scopes[asked] = tuple(run_id for run_id, _ in runs) if is_any_compacted else ()
+            self._runs_to_unpack_cache[requested] = tuple(run_id for run_id, _ in runs) if is_any_compacted else ()
         view = copy.copy(self)
-        view._scope = self._scopes[asked]
+        view._runs_to_unpack = self._runs_to_unpack_cache[requested]
         return view
 
     async def of_run_alone(self, run_id: str) -> Snapshot:
@@ -483,7 +440,7 @@ class Snapshot:
         view = copy.copy(self)
         # Only a compacted run has `task_counts`.
         is_compacted = await self.value("SELECT task_counts FROM run WHERE id = ?", (run_id,))
-        view._scope = (run_id,) if is_compacted else ()
+        view._runs_to_unpack = (run_id,) if is_compacted else ()
         return view
 
     def note_unfinished(self, run_id: str) -> None:
@@ -491,12 +448,12 @@ class Snapshot:
 
         Neither an unfinished run nor the runs whose tasks it reused are compacted.
         """
-        self._scopes[run_id,] = ()
+        self._runs_to_unpack_cache[(run_id,)] = ()
 
     async def rows(self, sql: str, parameters: Sequence[object] = ()) -> list[sqlite3.Row]:
         """Return all rows of a query. The query itself must limit their number."""
-        if self._scope:
-            if missing := self._unpacked.missing(sql, self._scope):
+        if self._runs_to_unpack:
+            if missing := self._unpacked.missing(sql, self._runs_to_unpack):
                 await self._db.fill(partial(self._unpacked.fill, missing=missing))
             sql = unpacked_runs.redirected(sql)
         return list(await self._db.execute_fetchall(sql, parameters))
@@ -526,15 +483,15 @@ class Reader:
         self.path = path
         # The most recently used connection has a warm cache.
         self._free: asyncio.LifoQueue[ReadConnection] = asyncio.LifoQueue()
-        self._open = 0  # the number of open connections, whether free or in use
+        self._open_count = 0  # the number of open connections, whether free or in use
         self._turn = LoopTurn()  # limits the total time that queries take in one iteration of the event loop
-        self._moving = asyncio.Lock()
+        self._move_lock = asyncio.Lock()
 
     async def open(self) -> None:
         """Open the connections. Call this on the event loop that will use them."""
         for _ in range(_READERS):
             self._free.put_nowait(await ReadConnection.open(self.path, self._turn))
-            self._open += 1
+            self._open_count += 1
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[Snapshot]:
@@ -563,15 +520,11 @@ class Reader:
             self._free.put_nowait(db)
             db.end()  # `of_runs` starts a transaction
 
-    async def _take(self) -> ReadConnection:
-        await self._turn.until_time_is_left()  # wait first, or waiting tasks would hold all the connections
-        return await self._free.get()
-
     async def move(self, path: Path) -> None:
         """Point this connection pool at another state database file. Queries in progress on the old file finish
         first.
         """
-        async with self._moving:
+        async with self._move_lock:
             await self.close()
             self.path = path
             await self.open()
@@ -581,7 +534,23 @@ class Reader:
 
         This is safe even after a cancelled call of `move`, the method that switches the pool to another database file.
         """
-        while self._open:
+        while self._open_count:
             db = await self._free.get()
-            self._open -= 1
+            self._open_count -= 1
             await db.close()
+
+    async def _take(self) -> ReadConnection:
+        await self._turn.until_time_is_left()  # wait first, or waiting tasks would hold all the connections
+        return await self._free.get()
+
+
+def _damage_marker_path(path: Path) -> Path:
+    return path.with_name("refused")
+
+
+def _command_in(entry: raft.Entry) -> tuple[Command, AuditEntry | None]:
+    try:
+        return unpack_entry(entry.payload)
+    except PistageError as error:
+        # Skipping the command would make this state diverge, so the master must stop and be upgraded.
+        raise RuntimeError(f"entry {entry.index} holds a command that this version does not know: {error}") from None

@@ -1,16 +1,11 @@
 """Advances the tasks with `wait` on the leader. It sleeps until a wait is due, and polls no task.
 
 A task can wait for runs of other scheduled pipelines. For example, the `report` run for 5 March may wait until the
-`extract` runs for that date have succeeded. Some terms:
+`extract` runs for that date have succeeded. The task then needs a list of `AwaitedTime`s: the scheduled times of
+`extract` on that date, of which an hourly schedule has many.
 
-- `nominal` is the scheduled time of a run.
-- An awaited time is a scheduled time whose run the task needs. An hourly `extract` has many on one date.
-- A pipeline's gap is its first awaited time whose run has not succeeded.
-- A downstream run is started by an `after` trigger when another run ends. It has the same schedule and time as that
-  run. Its `path` lists the triggers between the schedule and itself, separated by "/". The scheduled run has "".
-- A backfill runs a schedule for a range of past dates, and may repeat dates that have already run. A time
-  `is_ahead_of_backfill` if a backfill has yet to reach it.
-- When a wait ends, it has "accepted" the awaited runs. They are recorded, to notice if one is later run again.
+For each wait that is due, the leader looks up these times, and proposes what it has found as `AwaitedRuns`: either the
+values of the runs if all have succeeded, or else each pipeline's first time that has not.
 """
 
 from __future__ import annotations
@@ -72,33 +67,48 @@ class WaitTimer:
         if due_at is None or due_at > now:
             self._work.due_in_s = None if due_at is None else (due_at - now) / 1000
             return False
+        waits = await self._check_due_waits(now)
+        await self._replica.propose(AdvanceWaits(read_at=now, waits=tuple(waits)))
+        return True
+
+    async def _check_due_waits(self, now: int) -> list[DueWait]:
+        """Check as many due waits as fit into one Raft entry."""
         waits = []
         chars = 0
-        has_accepted_runs = self._replica.command_version >= versions.ACCEPTED_RUNS_SINCE
+        can_store_accepted_runs = self._replica.command_version >= versions.ACCEPTED_RUNS_SINCE
         async with self._replica.reader.snapshot() as snapshot:
-            check = _Check(snapshot, now, has_accepted_runs, self._on_thread)
+            batch = _BatchContext(snapshot, now, can_store_accepted_runs, self._on_thread)
             for row in await wait_queries.due_waits(snapshot, now, limits.WAITS_AT_ONCE):
-                runs = await _check_runs(check, row)
+                runs = await _check_runs(batch, row)
                 waits.append(
                     DueWait(run_id=row["run_id"], position=row["position"], version=row["wait_version"], runs=runs)
                 )
                 chars += len(runs.values) if runs else 0
                 if chars > _BATCH_CHARS_MAX:
                     break
-        await self._replica.propose(AdvanceWaits(read_at=now, waits=tuple(waits)))
-        return True
+        return waits
 
 
-class _Check(NamedTuple):
+class _BatchContext(NamedTuple):
     """What the checks of one batch of waits share."""
 
     snapshot: Snapshot
     now: int
-    has_accepted_runs: bool  # a feature flag: all masters can store the accepted runs, and `AwaitedRuns.reruns`
+    # All masters can store which runs a finished wait has accepted, to notice if one of them is later run again. The
+    # same version introduced `AwaitedRuns.reruns`.
+    can_store_accepted_runs: bool
     on_thread: _OnThread
 
 
-async def _check_runs(check: _Check, row: Row) -> AwaitedRuns | None:
+class _Occurrence(NamedTuple):
+    """The scheduled time that a run belongs to. A downstream run has the same one as its upstream run."""
+
+    schedule_id: str
+    nominal: int  # the scheduled time
+    path: str  # the `after` triggers between the schedule and the run, separated by "/"; "" for the scheduled run
+
+
+async def _check_runs(batch: _BatchContext, row: Row) -> AwaitedRuns | None:
     """Look up the runs that the task in `row` waits for, or return None if it waits for no run."""
     try:
         wait = codec.from_json(Wait, row["wait"] or "")
@@ -106,84 +116,105 @@ async def _check_runs(check: _Check, row: Row) -> AwaitedRuns | None:
             return None
         if row["is_untrusted"]:
             return AwaitedRuns(failure="an untrusted run cannot wait for other runs, whose outputs it could read")
-        return await _find_runs(check, row, wait)
+        return await _find_runs(batch, row, wait)
     except (CronError, PistageError) as error:  # an invalid wait fails only its task; other errors end the batch
         if isinstance(error, PistageError) and error.code is not Code.INVALID:
             raise
         return AwaitedRuns(failure=str(error))
 
 
-async def _find_runs(check: _Check, row: Row, wait: Wait) -> AwaitedRuns:
-    """Return the values of the awaited runs if all have succeeded. Otherwise describe each pipeline's gap."""
-    # The `schedule_id`, `nominal` and `path` of the waiting run itself, or None if it is not for a scheduled time.
-    own = await wait_queries.place_of(check.snapshot, row["run_id"])
-    pipelines = {name: await load_awaited_pipeline(check.snapshot, row, wait, name) for name in wait.runs}
-    missing = []  # (pipeline, date of its gap, state of the gap)
-    reruns = []  # (pipeline, name of its schedule), for each gap that gets no run unless a person starts one
+async def _find_runs(batch: _BatchContext, row: Row, wait: Wait) -> AwaitedRuns:
+    """Return the values of the awaited runs if all have succeeded. Otherwise describe what is missing."""
+    waiter = await _load_occurrence(batch.snapshot, row["run_id"])
+    pipelines = {name: await load_awaited_pipeline(batch.snapshot, row, wait, name) for name in wait.runs}
+    first_missing: dict[str, AwaitedTime] = {}  # by pipeline
     for name, pipeline in pipelines.items():
-        _refuse_own_time(name, pipeline.times, own)
-        gap = next((one for one in pipeline.times if _state_of(one, own) != TimeState.SUCCEEDED), None)
-        if gap is None:
-            continue
-        missing.append((name, gap.label, _state_of(gap, own)))
-        schedule = pipeline.schedules.get(gap.schedule_id)
-        if check.has_accepted_runs and schedule and _needs_person(gap, schedule, check.now):
+        _refuse_endless_wait(name, pipeline.times, waiter)
+        for time in pipeline.times:
+            if _state_of(time, waiter) != TimeState.SUCCEEDED:
+                first_missing[name] = time
+                break
+    if not first_missing:
+        return AwaitedRuns(values=await _values_of(batch, pipelines))
+    return AwaitedRuns(
+        missing=tuple((name, time.label, _state_of(time, waiter)) for name, time in first_missing.items()),
+        schedules=_schedules_to_watch(pipelines),
+        reruns=_manual_reruns(first_missing, pipelines, batch.now) if batch.can_store_accepted_runs else (),
+    )
+
+
+async def _load_occurrence(snapshot: Snapshot, run_id: str) -> _Occurrence | None:
+    """Load the scheduled time of a run, or return None if it has none."""
+    row = await wait_queries.place_of(snapshot, run_id)
+    return None if row is None else _Occurrence(row["schedule_id"], row["nominal"], row["path"])
+
+
+def _schedules_to_watch(pipelines: dict[str, AwaitedPipeline]) -> tuple[str, ...]:
+    """Return the ids of the schedules whose runs can end the wait, or () if any run might."""
+    if not all(pipeline.schedules for pipeline in pipelines.values()):
+        return ()
+    return tuple(schedule_id for pipeline in pipelines.values() for schedule_id in pipeline.schedules)
+
+
+def _manual_reruns(
+    first_missing: dict[str, AwaitedTime], pipelines: dict[str, AwaitedPipeline], now: int
+) -> tuple[tuple[str, str], ...]:
+    """Return the names of the pipeline and the schedule for each missing time that only a person can still run."""
+    reruns = []
+    for name, time in first_missing.items():
+        schedule = pipelines[name].schedules.get(time.schedule_id)
+        if schedule and _needs_person(time, schedule, now):
             reruns.append((name, schedule["name"]))
-    if not missing:
-        return AwaitedRuns(values=await _values_of(check, pipelines))
-    # The schedules whose runs can end the wait. If a pipeline has no known schedule, () says that any run might.
-    watched: tuple[str, ...] = ()
-    if all(pipeline.schedules for pipeline in pipelines.values()):
-        watched = tuple(schedule_id for pipeline in pipelines.values() for schedule_id in pipeline.schedules)
-    return AwaitedRuns(missing=tuple(missing), schedules=watched, reruns=tuple(reruns))
+    return tuple(reruns)
 
 
-def _refuse_own_time(name: str, times: list[AwaitedTime], own: Row | None) -> None:
+def _refuse_endless_wait(name: str, times: list[AwaitedTime], waiter: _Occurrence | None) -> None:
     """Raise PistageError `invalid` for a wait that could never end.
 
     A run cannot wait for itself, nor for its downstream runs, which start only after it. It cannot wait for a later
     time of its own pipeline either, because that later run would in turn wait for an even later one.
     """
-    if own is None:
+    if waiter is None:
         return
-    for one in times:
+    for time in times:
         # The path of a downstream run extends the path of its upstream run.
-        is_self_or_downstream = one.schedule_id == own["schedule_id"] and f"{one.path}/".startswith(f"{own['path']}/")
-        if is_self_or_downstream and one.nominal >= own["nominal"]:
-            problem = f"it waits for {name} of {one.label}, but a run cannot wait for its own time or a later one"
+        is_self_or_downstream = time.schedule_id == waiter.schedule_id and f"{time.path}/".startswith(f"{waiter.path}/")
+        if is_self_or_downstream and time.nominal >= waiter.nominal:
+            problem = f"it waits for {name} of {time.label}, but a run cannot wait for its own time or a later one"
             raise PistageError(Code.INVALID, f"{problem}; set wait.date to an earlier date")
 
 
-def _state_of(time: AwaitedTime, own: Row | None) -> str:
+def _state_of(time: AwaitedTime, waiter: _Occurrence | None) -> str:
     """Return the `TimeState` of an awaited time, or a backfill's state while that backfill has yet to rerun the time.
 
-    The waiting run's own scheduled time is an exception. A backfill repeats a time only after all runs for that time
-    have ended, so the waiting run and the backfill would wait for each other.
+    A backfill runs a schedule for a range of past dates, and may repeat times that have already succeeded. The waiting
+    run's own time is an exception: a backfill repeats it only after that run has ended, so they would deadlock.
     """
-    is_own = own is not None and (own["schedule_id"], own["nominal"]) == (time.schedule_id, time.nominal)
-    if not time.is_ahead_of_backfill or is_own:
+    is_own_time = waiter is not None and waiter.schedule_id == time.schedule_id and waiter.nominal == time.nominal
+    if not time.is_ahead_of_backfill or is_own_time:
         return str(time.state)
     return _BACKFILL_STOPPED if time.is_backfill_stopped else _BACKFILLING
 
 
-def _needs_person(gap: AwaitedTime, schedule: Row, now: int) -> bool:
-    """Return whether a person must run the gap's time with `pistage schedule run --at`.
+def _needs_person(time: AwaitedTime, schedule: Row, now: int) -> bool:
+    """Return whether a person must run a missing time with `pistage schedule run --at`.
 
     That is the case if the schedule has passed the time, and neither a run nor a backfill is working on it.
     `decided_until` is the time up to which the schedule has started or skipped its runs.
     """
     last_past_time = min(now, schedule["decided_until"]) if schedule["is_enabled"] else now
-    return gap.nominal <= last_past_time and not gap.is_running and not gap.is_ahead_of_backfill
+    return time.nominal <= last_past_time and not time.is_running and not time.is_ahead_of_backfill
 
 
-async def _values_of(check: _Check, pipelines: dict[str, AwaitedPipeline]) -> str:
+async def _values_of(batch: _BatchContext, pipelines: dict[str, AwaitedPipeline]) -> str:
     """Return the JSON that later tasks can read: for each awaited pipeline, the run of its last time and its tasks."""
-    share = limits.AWAITED_OUTPUTS_CHARS_MAX // len(pipelines)
+    chars_per_pipeline = limits.AWAITED_OUTPUTS_CHARS_MAX // len(pipelines)
     values: dict[str, Any] = {}
     for name, pipeline in pipelines.items():
         run_id = pipeline.times[-1].run_id
-        values[name] = {"run": run_id, "tasks": await _load_tasks(check.snapshot, run_id, share, check.on_thread)}
-        if check.has_accepted_runs:
+        tasks = await _load_tasks(batch.snapshot, run_id, chars_per_pipeline, batch.on_thread)
+        values[name] = {"run": run_id, "tasks": tasks}
+        if batch.can_store_accepted_runs:
             values[name][ACCEPTED] = stored_times(pipeline.times)
     return dumps(values)
 

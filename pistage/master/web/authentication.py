@@ -23,6 +23,7 @@ from pistage.master.web.caller import TOKEN_PREFIX, Credential, CredentialKind
 from pistage.master.web.credentials import KEY_PROOFS, credential_of
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import INTERNAL, OPEN, Permission, Permissions, no_credential, permission_for
+from pistage.value import Frozen, Hidden
 
 #: The request key that holds the id of an agent that authenticated with its own secret.
 AGENT: Final = web.RequestKey("agent_id", str)
@@ -112,6 +113,27 @@ def require_cluster_key(
     return middleware
 
 
+class _Authorization(Frozen):
+    """A request's `Authorization` header. `secret` is "" if there is none."""
+
+    is_bearer: bool
+    secret: Hidden[str]
+
+    @classmethod
+    def of(cls, request: web.Request) -> _Authorization:
+        scheme, _, secret = request.headers.get("Authorization", "").partition(" ")
+        return cls(is_bearer=scheme.lower() == "bearer", secret=secret.strip())
+
+    @property
+    def is_user_token(self) -> bool:
+        return self.is_bearer and self.secret.startswith(TOKEN_PREFIX)
+
+    def bearer_digest(self) -> bytes:
+        """Return the digest of a bearer token, or b"", which matches no token."""
+        digest = _digest(self.secret) if self.is_bearer else None
+        return digest or b""
+
+
 class _CredentialReader:
     """Identifies the credential of a request. `require_token` describes the parameters."""
 
@@ -133,30 +155,32 @@ class _CredentialReader:
 
     async def credential_in(self, request: web.Request, needed: Permission) -> Credential:
         """Return the request's credential, or raise PistageError. A user's API token is left to the gate to verify."""
-        scheme, _, presented = request.headers.get("Authorization", "").partition(" ")
-        presented = presented.strip()
+        authorization = _Authorization.of(request)
         accepts_users = self._has_gate and needed not in INTERNAL
-        is_bearer = scheme.lower() == "bearer"
-        is_of_user = accepts_users and is_bearer and presented.startswith(TOKEN_PREFIX)
+        user_token = authorization.secret if accepts_users and authorization.is_user_token else None
         if self._token_digest is None or self._masters_digest is None:  # the cluster has no token
-            return self._credential_in_open_cluster(request, user_token=presented if is_of_user else None)
+            return self._credential_in_open_cluster(request, user_token=user_token)
+
         cookie = await self._session_cookie_in(request, needed)
         if cookie is not None:
             return cookie
-        digest = _digest(presented) if is_bearer else None
-        is_cluster_token = hmac.compare_digest(digest or b"", self._token_digest)
-        is_of_master = hmac.compare_digest(digest or b"", self._masters_digest)
+
+        digest = authorization.bearer_digest()
+        is_cluster_token = hmac.compare_digest(digest, self._token_digest)
+        is_of_master = hmac.compare_digest(digest, self._masters_digest)
         if is_cluster_token or is_of_master:
             _refuse_on_wrong_route(needed, is_of_master=is_of_master)
             return Credential(CredentialKind.CLUSTER_TOKEN)  # the masters' credential is derived from that token
-        if is_of_user:
-            return Credential(CredentialKind.USER_TOKEN, presented)
-        is_anonymous_visitor = accepts_users and needed is Permission.VISITOR and not presented
-        if is_anonymous_visitor:
+
+        if user_token is not None:
+            return Credential(CredentialKind.USER_TOKEN, user_token)
+
+        if accepts_users and needed is Permission.VISITOR and not authorization.secret:  # an anonymous visitor
             return Credential(CredentialKind.NOTHING)
+
         # The only remaining possibility is an agent's secret. An agent is not a client, so its `Credential` is empty.
         # Handlers find its id under the request key `AGENT`.
-        request[AGENT] = await _agent_of(request, presented, needed, self._agents, self._logins)
+        request[AGENT] = await _agent_of(request, authorization.secret, needed, self._agents, self._logins)
         return Credential(CredentialKind.NOTHING)
 
     def _credential_in_open_cluster(self, request: web.Request, *, user_token: str | None) -> Credential:
@@ -171,7 +195,7 @@ class _CredentialReader:
         """Return the credential of a valid session cookie, and store its login in the request."""
         if self._logins is None:
             return None
-        secret = _secret_in(request, self._logins.cookie, needed)
+        secret = _cookie_secret_in(request, self._logins.cookie, needed)
         login = await self._logins.find(secret) if secret else None
         if not login:
             return None
@@ -190,7 +214,7 @@ def _refuse_on_wrong_route(needed: Permission, *, is_of_master: bool) -> None:
 
 async def _agent_of(
     request: web.Request,
-    presented: str,
+    secret: str,
     needed: Permission,
     agents: AgentRegister | None,
     logins: csrf.LoginRegister | None,
@@ -199,7 +223,7 @@ async def _agent_of(
 
     Raises PistageError if the secret is unknown, or if the route is not for agents.
     """
-    if agents is None or (agent_id := await agents.find(presented)) is None:
+    if agents is None or (agent_id := await agents.find(secret)) is None:
         raise _unauthenticated(request, logins.cookie if logins else "")
     if needed is not Permission.AGENT:
         raise PistageError(
@@ -218,7 +242,7 @@ def _unauthenticated(request: web.Request, cookie: str) -> PistageError:
     return no_credential()
 
 
-def _secret_in(request: web.Request, cookie: str, needed: Permission) -> str:
+def _cookie_secret_in(request: web.Request, cookie: str, needed: Permission) -> str:
     """Return the secret from the session cookie.
 
     Returns "" if there is no cookie, if the request has an Authorization header, or if the route is internal.

@@ -1,17 +1,13 @@
 """Finds the parts of an environment that a rollback could mean, and the release to which each would return.
 
 A part is what one task of one repository deploys. For example, if the tasks `api` and `web` both deploy to
-`production`, that environment has two parts. A task that was renamed or removed does not count as a separate part.
+`production`, that environment has two parts. They are found from the environment's history in three steps:
 
-A run of a pipeline file that a user submitted directly has no repository, which is None below. The conditions `NAMED`
-and `HERE` take an `EnvironmentKey` as their parameters: the environment's project, name and scope. The scope is the
-repository that owns the environment, `SHARED` if the whole project shares it, or `SUBMITTED` if no repository has used
-it yet.
-
-A rollback repeats the last good release that differs from the current one. After the releases A, B and C, one rollback
-restores B, and a second restores A. To "retire" an environment is to tear it down, so earlier releases do not count.
-
-A deployment is "protected" if it is from the default branch, or if the environment's rule allows it.
+1. Select the repositories that may still deploy there. Pipeline files that users submitted directly count as one
+   repository, named None.
+2. In each of them, select the tasks that still deploy there. A task that was renamed or removed is no separate part.
+3. For each task, find the last good release that differs from the current one. After the releases A, B and C, one
+   rollback restores B, and a second restores A.
 """
 
 from __future__ import annotations
@@ -31,6 +27,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories.deployment_queries import load_history
 from pistage.value import Frozen
 
+# `HERE` and `NAMED` take an `EnvironmentKey` as their parameters.
 # The deployment that holds the environment's lock.
 _HOLDER: Final = f"SELECT run_id, position FROM deployment WHERE {HERE} AND state = 'running'"
 _ENVIRONMENT: Final = f"SELECT rule, home_id FROM environment WHERE {NAMED}"
@@ -70,21 +67,22 @@ async def load_parts(snapshot: Snapshot, key: EnvironmentKey, repository: str = 
     """
     history = await _started_history(snapshot, key)
     names_repository = repository not in {SHARED, SUBMITTED}
+    repositories = [repository] if names_repository else await _deploying_repositories(snapshot, key, history)
     parts = []
-    names = [repository] if names_repository else await _current_repositories(snapshot, key, history)
-    for name in names:
-        own = [one for one in history if one.repository == name]
-        latest_of_tasks = await _current_tasks(snapshot, key, own)
+    for name in repositories:
+        of_repository = [one for one in history if one.repository == name]
+        latest_of_tasks = await _latest_of_deploying_tasks(snapshot, key, of_repository)
         for latest in latest_of_tasks:
-            # If the repository has only one current task, all its deployments belong to that task, even those that ran
-            # under a former name of the task.
-            of_part = [one for one in own if len(latest_of_tasks) == 1 or one.has_task_of(latest)]
+            if len(latest_of_tasks) == 1:
+                of_part = of_repository  # including the deployments under a former name of the only task
+            else:
+                of_part = [deployment for deployment in of_repository if deployment.has_task_of(latest)]
             parts.append(EnvironmentPart(latest=latest, target=previous_release(of_part)))
     return parts
 
 
 async def _started_history(snapshot: Snapshot, key: EnvironmentKey) -> Sequence[OrderedDeployment]:
-    """Load the deployments since the environment was last retired, latest first.
+    """Load the deployments since the environment was last retired (torn down), latest first.
 
     The latest one may hold the environment's lock without having started a step. It has then replaced nothing, and is
     left out.
@@ -98,15 +96,16 @@ async def _started_history(snapshot: Snapshot, key: EnvironmentKey) -> Sequence[
     return since_retirement(history)
 
 
-async def _current_repositories(
+async def _deploying_repositories(
     snapshot: Snapshot, key: EnvironmentKey, history: Sequence[OrderedDeployment]
 ) -> list[str | None]:
     """Return the repository that deployed last, and each other one in `history` that may still deploy there."""
     names = list(dict.fromkeys(one.repository for one in history))
-    # `home_id` is the repository of the last protected deployment. An environment without a row has an empty rule.
+    # `home_id` is the repository of the last "protected" deployment: one from the default branch, or one that the
+    # environment's rule allows. An environment without a row has an empty rule.
     rule_json, home_id = await snapshot.row(_ENVIRONMENT, key) or ("{}", None)
     rule: EnvironmentRule = codec.from_json(EnvironmentRule, rule_json)
-    current = names[:1]
+    selected = names[:1]
     for name in names[1:]:
         if name is None:  # submitted files may deploy only without a rule, and before any protected deployment
             may_deploy = not rule.repositories and home_id is None
@@ -115,64 +114,77 @@ async def _current_repositories(
             is_allowed = name in rule.repositories if rule.repositories else key.scope in {SHARED, name}
             may_deploy = is_allowed and await snapshot.row(_IS_CONNECTED, (key.project, name)) is not None
         if may_deploy:
-            current.append(name)
-    return current
+            selected.append(name)
+    return selected
 
 
-async def _current_tasks(
+async def _latest_of_deploying_tasks(
     snapshot: Snapshot, key: EnvironmentKey, history: Sequence[OrderedDeployment]
 ) -> list[OrderedDeployment]:
     """Return the latest deployment of the task that deployed last, and of each other task that still deploys there.
 
-    `history` has the deployments of one repository. A rollback may repeat a task that has been renamed since, so
-    rollbacks do not make a task current.
+    `history` has the deployments of one repository.
     """
-    latest: dict[tuple[str, str], OrderedDeployment] = {}
-    without_rollbacks = [one for one in history if not one.is_rollback]
-    for one in without_rollbacks or history:  # rollbacks count only if there is nothing else
-        latest.setdefault((one.file, one.task), one)
-    if len(latest) < 2:
-        return list(latest.values())
-    current: list[OrderedDeployment] = []
-    # The newest deploying run of each pipeline file. Whether a task still exists is checked on the ref of that run.
-    # The task's own ref would not do: the tag v1.0 keeps a task forever, even if v2.0 has renamed it.
-    newest_runs: dict[str, Row] = {}
-    for place, one in enumerate(latest.values()):
-        has_deployed_last = place == 0
-        run = await snapshot.row(_RUN, (one.run_id,))
+    candidates = _latest_of_each_task(history)
+    if len(candidates) < 2:
+        return candidates
+    # Whether a task still exists is checked on the ref from which its file has last deployed. The task's own ref would
+    # not do: the tag v1.0 keeps a task forever, even if v2.0 has renamed it.
+    last_deploying_run_by_file: dict[str, Row] = {}
+    selected = []
+    for deployment in candidates:
+        has_deployed_last = deployment is candidates[0]
+        run = await snapshot.row(_RUN, (deployment.run_id,))
         if run is None:  # it has been deleted
-            is_current = has_deployed_last
-        else:
-            deploying_run = newest_runs.setdefault(run["git_file"] or run["name"], run)
-            is_current = has_deployed_last or await _still_deploys(snapshot, key, run["name"], one.task, deploying_run)
-        if is_current:
-            current.append(one)
-    return current
+            if has_deployed_last:
+                selected.append(deployment)
+            continue
+        deploying_run = last_deploying_run_by_file.setdefault(run["git_file"] or run["name"], run)
+        if has_deployed_last or await _still_deploys(snapshot, key, run["name"], deployment.task, deploying_run):
+            selected.append(deployment)
+    return selected
 
 
-async def _still_deploys(snapshot: Snapshot, key: EnvironmentKey, pipeline: str, task: str, run: Row) -> bool:
-    """Return whether `task` of `pipeline` still exists, and may still deploy to the environment.
+def _latest_of_each_task(history: Sequence[OrderedDeployment]) -> list[OrderedDeployment]:
+    """Return the latest deployment of each task, latest first.
 
-    `run` is the newest run of the task's file that has deployed there. It only supplies the file and the ref. The
-    answer comes from `latest`: the latest run of that file and ref, whether or not it has deployed. For a submitted
-    file, `latest` is found by the pipeline's name. Retries are ignored, because they repeat an old version of the file.
+    A rollback may repeat a task that has been renamed since, so rollbacks count only if there is nothing else.
+    """
+    without_rollbacks = [deployment for deployment in history if not deployment.is_rollback]
+    by_task: dict[tuple[str, str], OrderedDeployment] = {}
+    for deployment in without_rollbacks or history:
+        by_task.setdefault((deployment.file, deployment.task), deployment)
+    return list(by_task.values())
+
+
+async def _still_deploys(snapshot: Snapshot, key: EnvironmentKey, pipeline: str, task: str, deploying_run: Row) -> bool:
+    """Return whether the newest version of the file of `deploying_run` still has `task` deploy to the environment."""
+    newest_run = await _newest_run_of_file(snapshot, key.project, pipeline, deploying_run)
+    if newest_run is None:
+        return False
+    details = await snapshot.of_runs([newest_run["id"]])  # the run may be compacted
+    rows = await details.rows(_TASKS, (newest_run["id"],))
+    environment_by_task = {row["name"]: row["environment"] for row in rows}
+    if not environment_by_task:  # the file was refused, which says nothing about its tasks
+        return True
+    if newest_run["name"] != pipeline or task not in environment_by_task:
+        return False
+    # The parameters of a submitted run (which has no Git event) or a manual run may have chosen another environment
+    # for that run only.
+    if newest_run["git_event"] in {None, GitEvent.MANUAL}:
+        return True
+    return environment_by_task[task] in {None, key.name}  # None: it had no deployment in that run
+
+
+async def _newest_run_of_file(snapshot: Snapshot, project: str, pipeline: str, run: Row) -> Row | None:
+    """Return the newest run with the file and ref of `run`, or None if the default branch no longer has the file.
+
+    A submitted file is identified by the name of its `pipeline`. Retries are ignored, because they repeat an old
+    version of the file.
     """
     if run["repository"] is None:
-        latest = await snapshot.row(_LATEST_OF_NAME, (key.project, pipeline)) or run
-    else:
-        head = await snapshot.row(_FILES, (key.project, run["repository"]))
-        if head is not None and run["git_file"] not in json.loads(head["files"]):
-            return False  # the default branch does not have the file any more
-        file_on_ref = (key.project, run["repository"], run["git_ref"], run["git_file"])
-        latest = await snapshot.row(_LATEST_OF_FILE, file_on_ref) or run
-    details = await snapshot.of_runs([latest["id"]])  # the run may be compacted
-    rows = await details.rows(_TASKS, (latest["id"],))
-    environments = {row["name"]: row["environment"] for row in rows}
-    if not environments:  # the file was refused, which says nothing about its tasks
-        return True
-    if latest["name"] != pipeline or task not in environments:
-        return False
-    # The parameters of a submitted or manual run may have chosen another environment for that run only.
-    has_parameters = latest["git_event"] in {None, GitEvent.MANUAL}  # a submitted run has no Git event
-    has_moved_elsewhere = environments[task] not in {None, key.name}  # None: it had no deployment in that run
-    return has_parameters or not has_moved_elsewhere
+        return await snapshot.row(_LATEST_OF_NAME, (project, pipeline)) or run
+    default_branch = await snapshot.row(_FILES, (project, run["repository"]))
+    if default_branch is not None and run["git_file"] not in json.loads(default_branch["files"]):
+        return None
+    return await snapshot.row(_LATEST_OF_FILE, (project, run["repository"], run["git_ref"], run["git_file"])) or run

@@ -1,33 +1,27 @@
 """Records the result of a deployment, and releases its environment's lock.
 
-A deployment takes its environment's lock before it runs. `begun` numbers the deployments of an environment in the order
-in which they took the lock, and is NULL for a deployment that never did. A "verdict" is the leader's decision whether a
-waiting deployment may proceed, and `is_stale` marks a deployment that awaits one. An environment's `fence` changes
-whenever its history does, which invalidates the earlier verdicts.
+A deployment takes its environment's lock before it runs, which adds it to the environment's history. The column `begun`
+is its number in that history, and is NULL for a deployment that never took the lock.
 
-A deployment's "tests" are later tasks of its run that check it, such as a smoke test. A test that has begun keeps the
-lock, so that it cannot pass against the next deployment. `is_kept` protects a deployment's run from deletion, so that
-the environment can be rolled back to it.
-
-The numbered parameters in the SQL come from one of two keys:
+The SQL uses two keys:
 
 - A task's `key.id` is its run's id (?1) and its position in the run (?2). A matrix job has the position of its matrix
   in `leg_of`, so `?2 IN (position, leg_of)` selects the task and its matrix jobs.
-- An `environment_key` is a project (?1), a name (?2) and a scope (?3). The scope is usually the owning repository,
-  since each can have its own `production`. `HERE` selects that environment's deployments, and `NAMED` its own row.
+- An `EnvironmentKey` is a project (?1), a name (?2) and a scope (?3). `HERE` selects that environment's deployments,
+  and `NAMED` its own row.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core.commands import versions
 from pistage.core.machine import deployment_tests, environment_scopes
 from pistage.core.machine.deployments.conditions import WAITING
 from pistage.core.machine.deployments.retention import keep_releases
 from pistage.core.machine.deployments.waiting import compare_again
-from pistage.core.machine.environment_scopes import HERE, NAMED
+from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.stored_reasons import stored_reason
@@ -37,7 +31,7 @@ from pistage.core.repositories.environments import DeploymentState
 
 # Ends the unfinished deployment of a task. The parameters are the final state, the reason, the time, the run's id and
 # the task's position. A deployment that is still `planned` never became ready, and so ends as `skipped`. `WAITING`
-# lists the states between `planned` and `running`, in which it waits for a verdict, a person or the lock.
+# lists the states between `planned` and `running`. Clearing `is_stale` withdraws a request for the leader's decision.
 _END: Final = f"""
 UPDATE deployment SET state = IIF(state = 'planned', 'skipped', ?), reason = ?, finished_at = ?, is_stale = 0
 WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state IN ('planned', 'running'))
@@ -48,7 +42,7 @@ UPDATE deployment SET state = 'failed', reason = ? WHERE run_id = ? AND position
 """
 # Copies the output `environment_url` of the task at run ?1 and position ?2, or of its first matrix job that has an
 # HTTP(S) URL there.
-_KEEP_URL: Final = """
+_STORE_URL: Final = """
 UPDATE deployment SET url = COALESCE((
   SELECT IIF(json_valid(outputs), json_extract(outputs, '$.environment_url'), NULL) AS address
   FROM task JOIN task_values USING (run_id, position) WHERE run_id = ?1 AND ?2 IN (position, leg_of)
@@ -66,13 +60,23 @@ SELECT 1 FROM task JOIN attempt USING (run_id, position) WHERE run_id = ?1 AND ?
 AND (attempt.state IN ('lost', 'succeeded')
      OR EXISTS (SELECT 1 FROM step WHERE attempt_id = attempt.id AND step.started_at IS NOT NULL))
 """
-# Undoes, in an environment's row, a deployment that held the lock but never ran. Despite its name, `is_known` has three
-# values: normally 1, but 0 after a restore from a backup, and 2 while only one deployment has started since then.
-# - `fence = ?4` stores the current log index, which invalidates the verdicts that relied on the deployment.
-# - `is_known = (is_known = 1)` leaves a 1 as it is, and turns a 2 back into 0.
-# - `AND is_known` changes no row if the value is 0. The deployment then comes from the backup, and may have run after
-#   the backup was taken, so it must stay in the history.
-_TAKE_BACK: Final = f"UPDATE environment SET fence = ?4, is_known = (is_known = 1) WHERE {NAMED} AND is_known"
+# Undoes the start of a deployment in its environment's row. ?4 is the current log index: a new `fence` invalidates the
+# leader's decisions that relied on the deployment. `is_known` says what has happened since a restore from a backup:
+#
+#   value  meaning                                      effect
+#   1      the normal state                             stays 1
+#   2      only this deployment has started since then  becomes 0
+#   0      no deployment has started since then         no row changes
+_UNDO_START: Final = f"UPDATE environment SET fence = ?4, is_known = (is_known = 1) WHERE {NAMED} AND is_known"
+
+
+class _EndedDeployment(NamedTuple):
+    """A deployment that has just ended."""
+
+    environment: EnvironmentKey
+    begun: int | None
+    age: int  # orders deployments by their creation; a higher value is newer
+    is_retirement: int  # 1 if its task removes the environment
 
 
 def has_started(db: sqlite3.Connection, key: TaskKey) -> bool:
@@ -91,44 +95,70 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
     """
     if tx.db.execute("SELECT 1 FROM deployment WHERE run_id = ?", (key.run_id,)).fetchone() is None:
         return
-    # The task may be a test whose end frees the lock, so wake the leader if the run has such tests.
+    # The task may test a deployment, as a smoke test does. A test keeps the lock, so its end must wake the leader.
     deployment_tests.note_progress(tx, key.run_id)
-    stored = stored_reason(tx, reason)
-    ended = tx.db.execute(_END, (state, stored, tx.at, *key.id)).fetchall()  # at most one row
-    if not ended:
+    deployment = _end_deployment(tx, key, state, reason)
+    if deployment is None:
         return
-    *environment_key, begun, age, is_retirement = ended[0]
-
+    has_succeeded = state is State.SUCCEEDED
     # A matrix with a failed job has deployed only partly. Older masters still count that as a success.
-    is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
-    if is_judged_by_jobs and (failed_job := tx.db.execute(_FAILED_JOB, key.id).fetchone()) is not None:
-        state = State.FAILED
-        (job_name,) = failed_job
-        tx.db.execute(_FAIL, (stored_reason(tx, ReasonCode.DEPLOYMENT_INCOMPLETE.of(job=job_name)), *key.id))
-
-    if begun is None:  # it never held the lock
+    is_judged_by_jobs = has_succeeded and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
+    if is_judged_by_jobs and (failed_job := _failed_matrix_job(tx, key)) is not None:
+        has_succeeded = False
+        tx.db.execute(_FAIL, (stored_reason(tx, ReasonCode.DEPLOYMENT_INCOMPLETE.of(job=failed_job)), *key.id))
+    if deployment.begun is None:  # it never held the lock
         return
-    tx.has_due_tasks = True  # the lock is free for the next deployment
 
-    if state is State.SUCCEEDED:
-        if is_retirement:  # the task has removed the environment, so nothing is left to roll back to
-            tx.db.execute(f"UPDATE deployment SET is_kept = 0 WHERE {HERE} AND is_kept", environment_key)
-            tx.db.execute(f"UPDATE environment SET rollback_run = '' WHERE {NAMED}", environment_key)
+    tx.has_due_tasks = True  # the lock is free for the next deployment
+    if has_succeeded:
+        if deployment.is_retirement:
+            _forget_releases(tx, deployment.environment)
         else:
-            keep_releases(tx, environment_key, begun)  # sets `is_kept` for the deployments that rollbacks need
-            # `has_pauses` is only a version check here: older masters do not store the URL.
-            if environment_scopes.has_pauses(tx.db):
-                tx.db.execute(_KEEP_URL, key.id)
-        # Store which tasks test this deployment. That normally happens when it takes the lock, but not if some
-        # masters were too old at that time.
+            _record_release(tx, key, deployment.environment, deployment.begun)
+        # Its tests are normally recorded when it takes the lock, but not if some masters were too old at that time.
         deployment_tests.record(tx, key)
 
-    # Remove a deployment that never ran from the environment's history, unless `_TAKE_BACK` declines to undo it.
-    has_run = state is State.SUCCEEDED or has_started(tx.db, key)
-    if not has_run and tx.db.execute(_TAKE_BACK, (*environment_key, tx.index)).rowcount:
+    has_run = has_succeeded or has_started(tx.db, key)
+    if not has_run and _undo_start(tx, deployment.environment):  # remove it from the environment's history
         tx.db.execute("UPDATE deployment SET begun = NULL, tests = NULL WHERE run_id = ? AND position = ?", key.id)
 
     if environment_scopes.is_scoped(tx.db):
-        # Ask the leader which waiting deployments this one has superseded. `age` orders deployments by their creation,
-        # and a higher value is newer.
-        compare_again(tx, environment_key, age)
+        compare_again(tx, deployment.environment, deployment.age)  # this one may have superseded waiting deployments
+
+
+def _end_deployment(
+    tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: Reason | str
+) -> _EndedDeployment | None:
+    """Store the final state of a task's deployment. Return None if the task has no unfinished deployment."""
+    rows = tx.db.execute(_END, (state, stored_reason(tx, reason), tx.at, *key.id)).fetchall()
+    if not rows:
+        return None
+    project, name, scope, begun, age, is_retirement = rows[0]
+    return _EndedDeployment(EnvironmentKey(project, name, scope), begun, age, is_retirement)
+
+
+def _failed_matrix_job(tx: Transaction, key: TaskKey) -> str | None:
+    """Return the name of the first failed job of a matrix, or None."""
+    row = tx.db.execute(_FAILED_JOB, key.id).fetchone()
+    return None if row is None else str(row[0])
+
+
+def _record_release(tx: Transaction, key: TaskKey, environment: EnvironmentKey, begun: int) -> None:
+    """After a successful deployment, protect the runs that rollbacks need from deletion, and store its URL."""
+    keep_releases(tx, environment, begun)
+    if command_version(tx.db) >= versions.PAUSES_SINCE:  # older masters do not store the URL
+        tx.db.execute(_STORE_URL, key.id)
+
+
+def _forget_releases(tx: Transaction, environment: EnvironmentKey) -> None:
+    """Allow the runs of a removed environment to be deleted, because nothing is left to roll back."""
+    tx.db.execute(f"UPDATE deployment SET is_kept = 0 WHERE {HERE} AND is_kept", environment)
+    tx.db.execute(f"UPDATE environment SET rollback_run = '' WHERE {NAMED}", environment)
+
+
+def _undo_start(tx: Transaction, environment: EnvironmentKey) -> bool:
+    """Undo the start of a deployment that never ran in its environment's row, and return whether that was possible.
+
+    A deployment that comes from a restored backup is not undone, because it may have run after the backup was taken.
+    """
+    return tx.db.execute(_UNDO_START, (*environment, tx.index)).rowcount > 0

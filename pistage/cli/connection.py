@@ -1,8 +1,13 @@
-"""Connects CLI commands to the configured masters, to a running `pistage dev`, or to an embedded cluster.
+"""Connects CLI commands to a cluster: the configured server, or else the local cluster in the data directory.
 
-Without a configured server, the first process to lock the data directory is the "owner" and runs the cluster. Other
-processes connect to the owner's cluster as "guests". To "found" a cluster, as in `may_found`, is to create it in a data
-directory that was never used.
+A local cluster is run by one process, the "owner": either `pistage dev`, or an ordinary command that embeds the cluster
+for as long as it runs. Other commands connect to it as "guests". Two locks in the data directory coordinate them:
+
+- The process that gets the directory's lock becomes the owner.
+- Each guest holds the guest lock, shared. Before an embedded cluster shuts down, its owner waits until it can take that
+  lock exclusively, which also keeps new guests out.
+
+To "found" a cluster, as in `may_found`, is to create it in a data directory that was never used.
 """
 
 from __future__ import annotations
@@ -39,11 +44,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: A process that runs an embedded cluster waits this long for other connected commands before it prints a message about
-#: them.
-_QUIET_S: Final = 1.0
-#: How often a command checks that the process that runs its local cluster is still alive.
-_OWNER_S: Final = 0.5
+_ANNOUNCE_GUESTS_AFTER_S: Final = 1.0  # how long an owner waits for its guests before it says so
+_CHECK_OWNER_EVERY_S: Final = 0.5  # how often a guest checks that the owner is still alive
 _REFUSALS: Final = {Code.NOT_FOUND, Code.CONFLICT, Code.UNAUTHENTICATED, Code.FORBIDDEN}
 
 
@@ -79,6 +81,17 @@ class Connection:
             )
 
 
+class _LocalRequest(NamedTuple):
+    """What a command needs from a local cluster. `connect` describes the last three fields."""
+
+    home: LocalDataDir
+    settings: ClientConfig
+    token: str | None  # see `_explicit_token`
+    needs_agent: bool
+    runtime: str | None
+    open_paths: Sequence[str]
+
+
 def connected(
     *, may_found: bool = False
 ) -> Callable[[Callable[Concatenate[Client, ...], Awaitable[T]]], Callable[..., T]]:
@@ -93,8 +106,8 @@ def connected(
 
     def decorate(verb: Callable[Concatenate[Client, ...], Awaitable[T]]) -> Callable[..., T]:
         @functools.wraps(verb)
-        def run(*, config: Config[ClientConfig], **given: Any) -> T:
-            return call_cluster(config, lambda client: verb(client, **given), may_found=may_found)
+        def run(*, config: Config[ClientConfig], **options: Any) -> T:
+            return call_cluster(config, lambda client: verb(client, **options), may_found=may_found)
 
         return client_options(run)
 
@@ -156,50 +169,17 @@ async def connect(
     )
     home = LocalDataDir(settings.data_dir)
     if not (may_found or home.is_used()):
-        raise _no_cluster(config)
-    given_token = _given_token(config)
+        raise _no_cluster_error(config)
+    request = _LocalRequest(home, settings, _explicit_token(config), needs_agent, runtime, open_paths)
     while True:
         async with AsyncExitStack() as stack:
             is_owner = stack.enter_context(home.lock())
-            if is_owner:
-                yield await _owned(
-                    stack,
-                    home,
-                    settings.project,
-                    given_token,
-                    needs_agent=needs_agent,
-                    runtime=runtime,
-                    open_paths=open_paths,
-                )
-                return
-            endpoint = await home.endpoint(needs_agent=needs_agent)
-            guest = stack.enter_context(ExitStack())  # a stack of its own, so that the lock can be released early
-            if endpoint is not None and _try_to_become_guest(guest, home, endpoint):
-                open_to_agent(home.agent_dir, open_paths)
-                token = given_token or _token_if_readable(endpoint.token_file) or read_token(settings)
-                client = await stack.enter_async_context(client_of((endpoint.url,), token, project=settings.project))
-                connection = Connection(client=client)
-                with _watched_owner(home, endpoint, guest, connection):
-                    await check_local_runtime(client, runtime)
-                    yield connection
+            connect_locally = _connect_as_owner if is_owner else _connect_as_guest
+            connection = await connect_locally(stack, request)
+            if connection is not None:
+                yield connection
                 return
         await pause(POLL_S)  # the owner has exited or is exiting: try again
-
-
-def _try_to_become_guest(guest: ExitStack, home: LocalDataDir, endpoint: Endpoint) -> bool:
-    """Take the guest lock, which keeps the owner from shutting down until the stack `guest` is closed.
-
-    Return False if the lock is unavailable, or if the owner at `endpoint` exited before the lock was taken.
-    """
-    has_lock = guest.enter_context(home.guest_lock())
-    return has_lock and home.is_owned_at(endpoint)
-
-
-def _no_cluster(config: Config[ClientConfig]) -> PistageError:
-    hint = "set --server or PISTAGE_SERVER, or start with `pistage run FILE` or `pistage dev`"
-    if reason := why_logins_are_ignored(config):
-        hint += f"; {reason}"
-    return PistageError(Code.UNAVAILABLE, "no server is configured, and nothing has been run here yet", hint=hint)
 
 
 def why_logins_are_ignored(config: Config[ClientConfig]) -> str:
@@ -246,30 +226,11 @@ async def find(config: Config[ClientConfig]) -> Target | None:
     if endpoint is None:
         return None
     return Target(
-        (endpoint.url,), _given_token(config) or _token_if_readable(endpoint.token_file) or read_token(settings)
+        (endpoint.url,), _explicit_token(config) or _token_if_readable(endpoint.token_file) or read_token(settings)
     )
 
 
-def _given_token(config: Config[ClientConfig]) -> str | None:
-    """Return the token from a flag, a variable or `--config`, which takes precedence over a local cluster's own token.
-
-    Return None for a token in the user's default configuration file. That applies to every command, and is meant for a
-    server.
-    """
-    origin = config.origins.get("token_file" if config.settings.token is None else "token")
-    return None if origin == f"file {user_config_file()}" else read_token(config.settings)
-
-
-async def _owned(
-    stack: AsyncExitStack,
-    home: LocalDataDir,
-    project: str | None,
-    token: str | None,
-    *,
-    needs_agent: bool,
-    runtime: str | None,
-    open_paths: Sequence[str],
-) -> Connection:
+async def _connect_as_owner(stack: AsyncExitStack, request: _LocalRequest) -> Connection:
     """Start an embedded cluster as its owner, and connect to it. Closing `stack` shuts it down."""
     from pistage.cli.process.memory import long_lived
 
@@ -281,36 +242,39 @@ async def _owned(
         from pistage.cli.process.background import run_service_in_thread
         from pistage.cli.process.diagnostics import start_logging
 
-        embedded.load_services(needs_agent=needs_agent)
+        embedded.load_services(needs_agent=request.needs_agent)
 
     start_logging(verbose=0, quiet=True, is_brief=True)
-    # This stack will hold the lock that keeps other commands from connecting. It is closed after the cluster, so that
-    # none connects during the shutdown.
-    leaving = stack.enter_context(ExitStack())
-    choice = asyncio.run(embedded.choose_runtime(runtime, open_paths=open_paths, home=home)) if needs_agent else None
+    # This will hold the guest lock. It is closed after the cluster, so that no guest joins during the shutdown.
+    guest_lock = stack.enter_context(ExitStack())
+    home = request.home
+    choice = None
+    if request.needs_agent:
+        choice = asyncio.run(embedded.choose_runtime(request.runtime, open_paths=request.open_paths, home=home))
     if choice is not None and choice.note:
         print_message(f"note: {choice.note}", fg="yellow", bold=True)
     network = SocketNetwork()
     cluster = stack.enter_context(run_service_in_thread(embedded.cluster(home, choice=choice), when_failed=network.cut))
-    token = token or cluster.token
-    client = await stack.enter_async_context(Client((cluster.url,), token, network=network, project=project))
+    token = request.token or cluster.token
+    client = Client((cluster.url,), token, network=network, project=request.settings.project)
+    client = await stack.enter_async_context(client)
 
-    async def leave(kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        """Wait for unfinished runs and for guests before the shutdown. `kind` is None if the command succeeded."""
-        if kind is None:
-            if needs_agent:
+    async def delay_shutdown(_type: object, error: BaseException | None, _traceback: object) -> None:
+        if error is None:
+            if request.needs_agent:
                 await _finish_runs(client)
-            await _wait_for_guests(leaving, home)
-            return
-        # A closed pipe (`pistage queue ls | head`) or a rejected request does not mean that the cluster failed. So a
-        # command without an agent still waits for the other commands that are connected to the cluster.
-        is_refused = isinstance(error, PistageError) and error.code in _REFUSALS
-        is_harmless = kind is BrokenPipeError or is_refused
-        if is_harmless and not needs_agent:
-            await _wait_for_guests(leaving, home)
+            await _wait_for_guests(guest_lock, home)
+        elif _is_harmless(error) and not request.needs_agent:
+            await _wait_for_guests(guest_lock, home)
 
-    stack.push_async_exit(leave)
+    stack.push_async_exit(delay_shutdown)
     return Connection(client=client, is_embedded=True)
+
+
+def _is_harmless(error: BaseException) -> bool:
+    """Return whether a command's error leaves the cluster working: a closed pipe (`| head`) or a rejected request."""
+    is_refused = isinstance(error, PistageError) and error.code in _REFUSALS
+    return is_refused or type(error) is BrokenPipeError
 
 
 async def _finish_runs(client: Client) -> None:
@@ -338,14 +302,14 @@ async def _finish_runs(client: Client) -> None:
 
 async def _until_no_work_is_left(client: Client, run_id: str) -> None:
     """Wait until a run has finished or is only waiting for an approval."""
-    has_asked = False
+    has_requested_approval = False
     async with aclosing(client.follow_events(run_id)) as events:
         async for event in events:
             if event.kind == "approval_asked":
-                has_asked = True
+                has_requested_approval = True
             # Only these events can leave the run with nothing but an approval to wait for.
-            is_due = has_asked and event.kind in {"approval_asked", "task_finished"}
-            if is_due and _only_awaits_approval(await client.fetch_run(run_id)):
+            may_be_idle = has_requested_approval and event.kind in {"approval_asked", "task_finished"}
+            if may_be_idle and _only_awaits_approval(await client.fetch_run(run_id)):
                 return
 
 
@@ -355,38 +319,54 @@ def _only_awaits_approval(run: RunHead) -> bool:
     return "queued" not in run["task_counts"] and "running" not in run["task_counts"]
 
 
-async def _wait_for_guests(leaving: ExitStack, home: LocalDataDir) -> None:
-    """Wait until no other `pistage` command is connected to this process's embedded cluster.
-
-    Then take a lock that prevents new connections, so that the cluster can shut down. The lock is released when the
-    exit stack `leaving` is closed.
-    """
+async def _wait_for_guests(guest_lock: ExitStack, home: LocalDataDir) -> None:
+    """Wait until no guest is connected. Then keep new guests out, until the stack `guest_lock` is closed."""
     is_announced = False
-    deadline = time.monotonic() + _QUIET_S
+    deadline = time.monotonic() + _ANNOUNCE_GUESTS_AFTER_S
     while (fd := home.try_leave()) is None:
         if not is_announced and time.monotonic() > deadline:
             is_announced = True
             print_message("waiting for another pistage process that uses this cluster (Ctrl-C: do not wait)")
         await pause(POLL_S)
-    leaving.callback(os.close, fd)
+    guest_lock.callback(os.close, fd)
+
+
+async def _connect_as_guest(stack: AsyncExitStack, request: _LocalRequest) -> Connection | None:
+    """Connect to the cluster of another process until `stack` is closed. Return None if that process is going away."""
+    home = request.home
+    endpoint = await home.endpoint(needs_agent=request.needs_agent)
+    guest_lock = stack.enter_context(ExitStack())  # a stack of its own, so that the lock can be released early
+    if endpoint is None:
+        return None
+    has_lock = guest_lock.enter_context(home.guest_lock())
+    if not has_lock or not home.is_owned_at(endpoint):  # the owner may have exited before the lock was taken
+        return None
+    open_to_agent(home.agent_dir, request.open_paths)
+    token = request.token or _token_if_readable(endpoint.token_file) or read_token(request.settings)
+    client = await stack.enter_async_context(client_of((endpoint.url,), token, project=request.settings.project))
+    connection = Connection(client=client)
+    stack.enter_context(_watch_owner(home, endpoint, guest_lock, connection))
+    await check_local_runtime(client, request.runtime)
+    return connection
 
 
 @contextmanager
-def _watched_owner(home: LocalDataDir, endpoint: Endpoint, guest: ExitStack, connection: Connection) -> Iterator[None]:
-    """Watch in a background thread for the exit of the process that runs the local cluster.
+def _watch_owner(
+    home: LocalDataDir, endpoint: Endpoint, guest_lock: ExitStack, connection: Connection
+) -> Iterator[None]:
+    """Watch for the owner's exit in a background thread.
 
-    When that process exits, release the shared lock (`guest`) that this command holds as a client. Otherwise the next
-    process to run the cluster would wait for the lock. Also set the event `connection.orphaned`, unless the exited
-    process was `pistage dev`, which may be restarted.
+    When the owner exits, release `guest_lock`, or the next owner would wait for it. Also set `connection.orphaned`,
+    unless the owner was `pistage dev`, which may be restarted.
     """
     stop_watching = threading.Event()
     orphaned = threading.Event()
     connection.orphaned = orphaned
 
     def watch() -> None:
-        while not stop_watching.wait(_OWNER_S):
+        while not stop_watching.wait(_CHECK_OWNER_EVERY_S):
             if not home.is_owned_at(endpoint):
-                guest.close()
+                guest_lock.close()
                 if not endpoint.is_lasting:
                     orphaned.set()
                 return
@@ -398,6 +378,23 @@ def _watched_owner(home: LocalDataDir, endpoint: Endpoint, guest: ExitStack, con
     finally:
         stop_watching.set()
         watcher.join()
+
+
+def _no_cluster_error(config: Config[ClientConfig]) -> PistageError:
+    hint = "set --server or PISTAGE_SERVER, or start with `pistage run FILE` or `pistage dev`"
+    if reason := why_logins_are_ignored(config):
+        hint += f"; {reason}"
+    return PistageError(Code.UNAVAILABLE, "no server is configured, and nothing has been run here yet", hint=hint)
+
+
+def _explicit_token(config: Config[ClientConfig]) -> str | None:
+    """Return the token from a flag, a variable or `--config`, which takes precedence over a local cluster's own token.
+
+    Return None for a token in the user's default configuration file. That applies to every command, and is meant for a
+    server.
+    """
+    origin = config.origins.get("token_file" if config.settings.token is None else "token")
+    return None if origin == f"file {user_config_file()}" else read_token(config.settings)
 
 
 def _token_if_readable(file: str) -> str | None:

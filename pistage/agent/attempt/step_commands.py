@@ -1,12 +1,7 @@
 """Builds the commands of steps, hooks and debug shells, with their variables and secrets.
 
-A hook is an extra command that runs as part of a step, and writes to the step's log.
-
-`AttemptDefaults.under(own, files)` returns the variables `own`, plus the agent's defaults, such as proxy settings. It
-omits a default whose name is in `own` or in `files`, which holds the secret files by the name of their variable.
-
-`checkout.users_in` says who runs steps besides the workspace's owner: no one (`NOBODY`), only `ROOT`, or `OTHERS`, who
-need wider file permissions.
+A hook is an extra command that runs as part of a step, and writes to the step's log. Hooks and debug shells run their
+own script in the step's environment.
 """
 
 from __future__ import annotations
@@ -44,6 +39,7 @@ class StepCommands:
     - `progress` knows which steps have failed, and which were `resumed` after a restart of the agent.
     - `holds` knows which steps have been paused for debugging.
     - `variables` has the variables that earlier steps exported through $PISTAGE_ENV.
+    - `defaults` has the agent's default variables, such as proxy settings.
     """
 
     def __init__(
@@ -70,11 +66,11 @@ class StepCommands:
         """Resolve the options of a `build` step, and fetch its registry logins."""
         env = self.values_of(step)
         defaults = self._defaults.under(own={}, files={})
-        # Whether the workspace has world-writable files, whose permissions must not end up in the image. The
-        # agent makes ("opens") files like that for steps that run as other users.
-        is_open = checkout.users_in(self._entry) is StepUsers.OTHERS or has_opened_artifacts(self._entry)
+        # Files are made world-writable for steps that run as other users. That mode must not end up in the image.
+        has_other_users = checkout.users_in(self._entry) is StepUsers.OTHERS
+        is_world_writable = has_other_users or has_opened_artifacts(self._entry)
         return await prepare_build(
-            self._assign, step, env, defaults, fetch_login=self._secrets.login, masks=masks, is_open=is_open
+            self._assign, step, env, defaults, fetch_login=self._secrets.login, masks=masks, is_open=is_world_writable
         )
 
     def values_of(self, step: Step) -> dict[str, str]:
@@ -89,45 +85,58 @@ class StepCommands:
         `key` identifies the command within the attempt. It is the step's id for the first try, and has a suffix for
         other commands, such as `-retry1`. A `build` step needs `build`, the result of `prepare_build`.
         """
-        has_secrets = bool(step.secrets or self._defaults.secrets) or self._variables.has_secrets
-        # `variables_of` names the step whose $PISTAGE_ENV directory the command gets. Steps use these directories to
-        # pass variables to later steps.
-        variables_of = step.id if self._assign.task.hands_on_variables else _NO_STEP
         if step.build is not None:
             # `script` is ignored. A build's container can reach the task's private Docker engine, so it runs nothing
             # but the build.
             assert build is not None, "a build is prepared before its first command"
-            command = build.command(key, has_secrets=has_secrets, image_owner=self._assign.image_owner)
-            return replace(command, is_resumed=step.id in self._progress.resumed, variables_of=variables_of)
+            return self._build_command(step, key, build)
+        command = self._plain_command(step, key, script)
+        command = self._with_tools(step, command, is_first_try=key == step.id)
+        return with_client(self._assign.task, command)  # with `docker: true`, adds the Docker client and engine address
+
+    def _build_command(self, step: Step, key: str, build: PreparedBuild) -> StepCommand:
+        command = build.command(key, has_secrets=self._has_secrets(step), image_owner=self._assign.image_owner)
+        return replace(command, is_resumed=step.id in self._progress.resumed, variables_of=self._exporting_step(step))
+
+    def _plain_command(self, step: Step, key: str, other_script: str | None) -> StepCommand:
+        """Return a command in the step's environment, which runs `other_script`, or else what the step itself runs."""
+        has_secrets = self._has_secrets(step)
         env = self._environment_of(step)
-        files = self._secrets.files(step)
+        secret_files = self._secrets.files(step)
+        is_own_command = other_script is None
         # A step with the key `shell` or `compat` is "wrapped": its script is first written to a temporary file. If the
         # step has secrets, that file is kept in memory. This requires `reuses_script_file`, which leaves the runtime's
         # own script file open for the wrapper.
-        is_own_command = script is None
         is_in_memory = has_secrets and is_own_command and is_wrapped(step)
-        command = StepCommand(
+        return StepCommand(
             key=key,
-            script=script if script is not None else script_of(step, is_in_memory=is_in_memory),
+            script=script_of(step, is_in_memory=is_in_memory) if is_own_command else other_script,
             reuses_script_file=is_in_memory,
             program=step.program if is_own_command else None,
             entrypoint=step.entrypoint if is_own_command else None,
             command=step.command if is_own_command else None,
-            env=self._defaults.under(env, files),
+            env=self._defaults.under(env, secret_files),  # adds the defaults that neither of them overrides
             has_secrets=has_secrets,
-            secret_files=files,
+            secret_files=secret_files,
             workdir=step.workdir,
             user=step.user,
             is_resumed=self._is_resumed(step),
-            variables_of=variables_of,
+            variables_of=self._exporting_step(step),
             summary_of=step.id,
         )
-        # The versions of the task's `tools` are logged once per container, by the first try of the first step that
-        # uses them. `tools_note`, a sentence on how the tools were provided, is empty for all other steps.
-        is_first_try = key == step.id
+
+    def _with_tools(self, step: Step, command: StepCommand, *, is_first_try: bool) -> StepCommand:
+        """Activate the task's `tools`. Their versions are logged once per container."""
+        # Only the first step that uses the tools in a container has a note on how they were provided.
         logs_versions = is_first_try and bool(tools_note(self._entry, step))
-        command = with_tools(step, command, logs_versions=logs_versions, paths=tools_paths(self._entry, step))
-        return with_client(self._assign.task, command)  # with `docker: true`, adds the Docker client and engine address
+        return with_tools(step, command, logs_versions=logs_versions, paths=tools_paths(self._entry, step))
+
+    def _has_secrets(self, step: Step) -> bool:
+        return bool(step.secrets or self._defaults.secrets) or self._variables.has_secrets
+
+    def _exporting_step(self, step: Step) -> str:
+        """Return the id of the step whose $PISTAGE_ENV directory a command gets, to pass variables to later steps."""
+        return step.id if self._assign.task.hands_on_variables else _NO_STEP
 
     def _is_resumed(self, step: Step) -> bool:
         """Return whether the step's command was reported as started before the agent restarted."""
@@ -146,7 +155,7 @@ class StepCommands:
             now_ms=now_ms(),
             has_failed=bool(self._progress.failures),
             handed=self._variables.for_step(step),
-            has_several_users=checkout.users_in(self._entry) is not StepUsers.NOBODY,
+            has_several_users=checkout.users_in(self._entry) is not StepUsers.NOBODY,  # besides the workspace's owner
         )
         split_variables = share_variables(self._entry, step)  # locate this job's share of the tests, with `split`
         env = {**env, **split_variables, **cache_variables(self._entry, step)}

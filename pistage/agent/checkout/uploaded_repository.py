@@ -13,9 +13,6 @@ each repository (see `pistage.wire.uploaded_tree`):
 
 The packs omit the objects that can be computed from the working files and listings. The agent rebuilds those in a pack
 of its own.
-
-`parts` maps each path in the upload to the place of its content in a scratch file on the agent. `parts_of` reads that
-content. `files` is the checkout that is being assembled.
 """
 
 from __future__ import annotations
@@ -63,12 +60,12 @@ class RepositoryBuilder:
         self._number = number
         self._is_main = number == 0
         self._has_submodules = checkout.has_submodules
-        self._described = manifest.repositories[number]
-        self._prefix = os.fsdecode(self._described.prefix)
-        self._algorithm = "sha256" if self._described.is_sha256 else "sha1"
+        self._repository = manifest.repositories[number]
+        self._prefix = os.fsdecode(self._repository.prefix)
+        self._algorithm = "sha256" if self._repository.is_sha256 else "sha1"
         # Take the histories from the shortest up to the first that is deep enough.
         self._histories = []
-        for history in self._described.histories:
+        for history in self._repository.histories:
             self._histories.append(history)
             self.is_short = not _is_deep_enough(history.depth, wanted=checkout.depth)
             if not self.is_short:
@@ -81,18 +78,18 @@ class RepositoryBuilder:
         The upload may lack some of the listed packs, because a history that adds no objects has none.
         """
         names = (LISTING, "committed", f"refs-{self._histories[-1].depth}")
-        return [*(git_file(self._number, name) for name in names), *self._packs]
-
-    @property
-    def _packs(self) -> list[str]:
-        return list(dict.fromkeys(git_file(self._number, f"pack-{one.depth}") for one in self._histories))
+        return [*(git_file(self._number, name) for name in names), *self._pack_paths]
 
     async def add_to(
         self, files: CheckoutFiles, parts: Mapping[str, FilePart], git: GitFacts, *, timeout_s: float
     ) -> None:
-        """Add `.git` to `files`, which have the working files already. `parts` has the downloaded files."""
+        """Add `.git` to `files`, the checkout that is being assembled, which has the working files already.
+
+        `parts` maps each path in the upload to the place of its content in a scratch file, which `parts_of` reads.
+        """
         directory = Path(tempfile.mkdtemp(dir=files.scratch))
-        for number, path in enumerate(one for one in self._packs if one in parts):
+        uploaded_packs = [path for path in self._pack_paths if path in parts]
+        for number, path in enumerate(uploaded_packs):
             name = f"pack-uploaded-{number}.pack"
             await run_in_thread(_copy, parts[path], directory / name)
             # Git must not find a repository that happens to contain the agent's data directory.
@@ -101,45 +98,66 @@ class RepositoryBuilder:
             await run_git(directory, *words, variables=variables, timeout_s=timeout_s)
         await run_in_thread(self._assemble, files, parts, git, directory)
 
+    @property
+    def _pack_paths(self) -> list[str]:
+        return list(dict.fromkeys(git_file(self._number, f"pack-{one.depth}") for one in self._histories))
+
     def _assemble(self, files: CheckoutFiles, parts: Mapping[str, FilePart], git: GitFacts, directory: Path) -> None:
         """Write the rebuilt pack and the index to `directory`, and add its contents to `files` as `.git`."""
-        described = self._described
-        listing = self._listing(parts)
+        listing = self._read_listing(parts)
+        staged_tree_id = self._rebuild_pack(files, parts, listing, directory)
+        write_index(directory / "index", listing, self._algorithm)
+        history = History(
+            commit=self._repository.commit,
+            refs=self._read_refs(parts),
+            boundary=self._histories[-1].boundary,  # the commits whose parents a shallow history leaves out
+            staged=staged_tree_id,
+        )
+        add_history(files, history, directory, self._checkout_repository(git), self._submodule_urls())
+        # The Git LFS files whose content was uploaded also go into `.git/lfs/objects`.
+        lfs = [path for path in map(os.fsdecode, listing) if f"{LFS_CONTENTS}{self._prefix}{path}" in parts]
+        files.add_lfs_objects(self._prefix, lfs)
+
+    def _rebuild_pack(
+        self, files: CheckoutFiles, parts: Mapping[str, FilePart], listing: Listing, directory: Path
+    ) -> str:
+        """Write a pack with the objects that the upload omits, and return the id of the staged tree."""
         with (directory / "pack-rebuilt.pack").open("w+b") as file:
             pack = GitPackWriter(file, self._algorithm)
             self._add_blobs(pack, files, parts, listing)
             staged_tree_id = self._add_trees(pack, listing)
             head_difference = parse_listing(self._read(parts, "committed"))
             if head_difference:
-                self._add_trees(pack, self._checked(with_difference(listing, head_difference)))
+                head_listing = with_difference(listing, head_difference)
+                self._check_listing(head_listing)
+                self._add_trees(pack, head_listing)
             (directory / "pack-rebuilt.idx").write_bytes(pack.finish())
-        write_index(directory / "index", listing, self._algorithm)
-        boundary = self._histories[-1].boundary  # the commits whose parents a shallow history leaves out
-        history = History(commit=described.commit, refs=self._refs(parts), boundary=boundary, staged=staged_tree_id)
-        place = CheckoutRepository(prefix=self._prefix, url=os.fsdecode(described.url))
-        if self._is_main:
-            place = replace(place, branch=git.branch, default_branch=git.default_branch)
-        submodules = described.submodules if self._has_submodules else ()
-        urls = {os.fsdecode(name): os.fsdecode(url) for name, url in submodules}
-        add_history(files, history, directory, place, urls)
-        # The Git LFS files whose content was uploaded also go into `.git/lfs/objects`.
-        lfs = [path for path in map(os.fsdecode, listing) if f"{LFS_CONTENTS}{self._prefix}{path}" in parts]
-        files.add_lfs_objects(self._prefix, lfs)
+        return staged_tree_id
 
-    def _listing(self, parts: Mapping[str, FilePart]) -> Listing:
+    def _checkout_repository(self, git: GitFacts) -> CheckoutRepository:
+        repository = CheckoutRepository(prefix=self._prefix, url=os.fsdecode(self._repository.url))
+        if self._is_main:
+            return replace(repository, branch=git.branch, default_branch=git.default_branch)
+        return repository
+
+    def _submodule_urls(self) -> dict[str, str]:
+        submodules = self._repository.submodules if self._has_submodules else ()
+        return {os.fsdecode(name): os.fsdecode(url) for name, url in submodules}
+
+    def _read_listing(self, parts: Mapping[str, FilePart]) -> Listing:
         """Return the listing of the staged files, in which each uploaded submodule has its commit from the manifest."""
         listing = parse_listing(self._read(parts, LISTING))
         submodules = self._manifest.repositories[1:] if self._is_main else ()
-        for other in submodules:
-            path = other.prefix.removesuffix(b"/")
-            if other.commit and path in listing:
-                listing[path] = row_of(SUBMODULE.encode(), other.commit.encode())
-        return self._checked(listing)
+        for submodule in submodules:
+            path = submodule.prefix.removesuffix(b"/")
+            if submodule.commit and path in listing:
+                listing[path] = row_of(SUBMODULE.encode(), submodule.commit.encode())
+        self._check_listing(listing)
+        return listing
 
-    def _checked(self, listing: Listing) -> Listing:
+    def _check_listing(self, listing: Listing) -> None:
         if not is_valid_listing(listing, self._algorithm):
             raise damaged_tree("a listing is malformed")
-        return listing
 
     def _add_blobs(
         self, pack: GitPackWriter, files: CheckoutFiles, parts: Mapping[str, FilePart], listing: Listing
@@ -165,7 +183,7 @@ class RepositoryBuilder:
             pack.add(name, b"tree", len(content), [content])
         return next(reversed(trees)).decode()  # the root comes last
 
-    def _refs(self, parts: Mapping[str, FilePart]) -> dict[str, str]:
+    def _read_refs(self, parts: Mapping[str, FilePart]) -> dict[str, str]:
         """Return the object id of each ref, from uploaded lines of the form "ID NAME"."""
         lines = os.fsdecode(self._read(parts, f"refs-{self._histories[-1].depth}")).split("\n")[:-1]
         refs = {ref: object_id for object_id, _, ref in (line.partition(" ") for line in lines)}

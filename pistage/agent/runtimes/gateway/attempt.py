@@ -1,18 +1,19 @@
 """The image gateway of one attempt: the registry endpoints through which its private engine pulls and pushes images.
 
-The gateway runs in the agent, and a tunnel connects it to ports on the engine's loopback. `hosts.toml` files tell the
-engine to try the gateway first. If the gateway answers a pull with 404 or a push with 307, the engine contacts the
-real registry itself.
+A private engine is a Docker engine that runs in a container, for a task's steps and builds. The gateway runs in the
+agent, and a tunnel connects it to ports on the engine's loopback. It has three parts:
 
-A private engine is a Docker engine that runs in a container, for a task's steps and builds. The gateway has three
-parts: the mirror answers pulls, `RegistryPushes` receives pushes, and the optional build registry serves the images and
-layer caches that Pistage's builds produce. A build's `logins` maps registry hosts to their credentials.
+- `RegistryMirror` answers pulls.
+- `RegistryPushes` receives pushes.
+- `BuildRegistry`, which is optional, serves the images and layer caches that Pistage's builds produce.
+
+The engine tries the gateway first (see `hosts_files`). If the gateway answers a pull with 404 or a push with 307, the
+engine falls back to the real registry.
 """
 
 from __future__ import annotations
 
 import asyncio
-import shlex
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
@@ -25,6 +26,7 @@ from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError,
 from pistage.agent.runtimes.common.private_engine import BUILD_REGISTRY, DOCKER_HOST
 from pistage.agent.runtimes.common.registry.references import parse_reference
 from pistage.agent.runtimes.gateway.build_registry import BuildRegistry, ServedBlobs
+from pistage.agent.runtimes.gateway.hosts_files import HostsFile, hosts_script
 from pistage.agent.runtimes.gateway.mirror import RegistryMirror
 from pistage.agent.runtimes.gateway.pushes import PUSH_PATH, RegistryPushes, loopback_port
 from pistage.agent.runtimes.gateway.store import GatewayStore
@@ -39,16 +41,7 @@ from pistage.wire import Assign
 MIRROR_PORT: Final = 1009
 _CONFIGURATION: Final = "/etc/docker/certs.d"
 _ADDRESS: Final = f"http://127.0.0.1:{MIRROR_PORT}"
-#: Sets the shell variable `$mirror` to the gateway's entry for `hosts.toml`. The entry's list of capabilities depends
-#: on the Docker version. Docker 29 needs the capability `referrers`, or it sends requests for referrers to the real
-#: registry. Docker 28 rejects that capability. Omitting the whole list is no solution: the gateway would then get every
-#: push, and Docker 28 does not say which registry a push is meant for.
-_SET_MIRROR: Final = f"""
-[ -s .version ] || dockerd --version >.version
-case $(cat .version) in "Docker version 28."*) more= ;; *) more=', "referrers"' ;; esac
-mirror=$(printf '[host."{_ADDRESS}"]\\ncapabilities = ["pull", "resolve"%s]' "$more")
-"""
-_ANSWER_S = 60.0
+_CONNECT_TIMEOUT_S = 60.0
 _RECONNECT_S = 1.0
 _PING_S = 20.0
 
@@ -89,16 +82,16 @@ class AttemptGateway:
         self._store = store
         self._assign = assign
         self.start = start
-        self._unrunnable = unrunnable
+        self._why_unrunnable = unrunnable
         self._warn = remark
         self._insecure = insecure
-        self._mirror = RegistryMirror(store, assign, fetch_login, self._is_nested, remark)
-        self._pushes = RegistryPushes(store, assign, notebook, self._is_nested)
-        self._servers = {MIRROR_PORT: _server(self._handle)}
-        self._steps: dict[str, BuildOptions | None] = {}  # the running steps, by id
+        self._mirror = RegistryMirror(store, assign, fetch_login, self._is_inside_attempt, remark)
+        self._pushes = RegistryPushes(store, assign, notebook, self._is_inside_attempt)
+        self._servers = {MIRROR_PORT: _server(self._handle_pull_or_push)}
+        self._running_steps: dict[str, BuildOptions | None] = {}  # by step id; None for a step that is not a build
         self._hosts = {"_default"}  # the directories with a hosts.toml
-        self._configured = ""  # the script last run
-        self._configuring = asyncio.Lock()
+        self._applied_configuration = ""  # the result of `_configuration` that was last run
+        self._configuration_lock = asyncio.Lock()
         self._is_connected = asyncio.Event()
 
     def add_registry(self, blobs: ServedBlobs, open_image: Callable[[str], Awaitable[bool]]) -> BuildRegistry:
@@ -106,7 +99,7 @@ class AttemptGateway:
         registry = BuildRegistry(blobs, open_image)
         self._servers[loopback_port(BUILD_REGISTRY)] = _server(registry.handle)
         # On the mirror's port, the registry answers for built images that the masters store, and passes on the rest.
-        self._servers[MIRROR_PORT] = _server(partial(registry.handle, mirror=self._handle))
+        self._servers[MIRROR_PORT] = _server(partial(registry.handle, mirror=self._handle_pull_or_push))
         return registry
 
     @property
@@ -124,7 +117,7 @@ class AttemptGateway:
                 pipes = await self.start(["tunnel"])
                 try:
                     tunnel = PortTunnel(pipes, self._servers)
-                    async with running(self._hold_ports(tunnel)):
+                    async with running(self._listen_on_ports(tunnel)):
                         await tunnel.run()
                 finally:
                     self._is_connected.clear()
@@ -132,71 +125,17 @@ class AttemptGateway:
             self.has_lent_login = True  # without the tunnel, the engine falls back to the registries
             await asyncio.sleep(_RECONNECT_S)
 
-    async def _hold_ports(self, tunnel: PortTunnel) -> None:
-        if not all([await tunnel.listen(port) for port in self._servers]):
-            raise ExecutionError(FailureClass.LOST, "the tunnel of the previous agent process is still ending")
-        self._is_connected.set()
-        while True:  # repeat the request as a keepalive, because proxies close idle connections
-            await asyncio.sleep(_PING_S)
-            await tunnel.listen(MIRROR_PORT)
-
-    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        # A PUT is a push even outside `PUSH_PATH`. It arrives there after a redirect, because the engine resolves the
-        # real registry's relative upload URL against the gateway.
-        is_push = request.path.startswith(f"{PUSH_PATH}/") or request.method == "PUT"
-        is_served = False
-        try:
-            response = await (self._pushes if is_push else self._mirror).handle(request)
-            fallback_status = 307 if is_push else 404  # sends the engine to the real registry
-            is_served = response.status != fallback_status
-            return response
-        finally:
-            if not is_served and any(build and build.logins for build in self._steps.values()):
-                self.has_lent_login = True
-
     async def connect(self) -> None:
         """Make the engine use the gateway, and wait until that works. Raises ExecutionError on failure."""
         script = self._configuration()
-        if script == self._configured:
+        if script == self._applied_configuration:
             return
         try:
-            async with asyncio.timeout(_ANSWER_S):
-                await all_of((self._require(script), self._is_connected.wait()))
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                await all_of((self._run_or_fail(script), self._is_connected.wait()))
         except TimeoutError:
-            raise _unreachable() from None
-        self._configured = script
-
-    def _configuration(self) -> str:
-        """Return the script that writes the engine's `hosts.toml` files.
-
-        Each registry has a directory, and `_default` applies to those without one. In a file, `server` is the real
-        registry, and the engine tries each `[host."URL"]` entry before it. A directory without a file makes the
-        engine contact that registry directly.
-        """
-        mirrors = self._store.settings.registry_mirrors.items()
-        # Keep the settings in which a registry's URL names that same registry, as in `host:5000 = http://host:5000`.
-        servers = {host: url for host, url in mirrors if URL(url).raw_authority == host}
-        self._hosts |= {*servers, *self._pushes.registries}
-        direct = shlex.join([BUILD_REGISTRY, *self._insecure])
-        script = f"mkdir -p {_CONFIGURATION} && cd {_CONFIGURATION} || exit"
-        script += _SET_MIRROR  # begins and ends with a newline
-        script += f"mkdir -p {direct}"
-        for host in sorted(self._hosts):
-            text = self._hosts_toml(host, server=servers.get(host, ""))
-            file = shlex.quote(f"{host}/hosts.toml")
-            script += f" && mkdir -p {shlex.quote(host)}"
-            # `$$` names a temporary file, so that the engine never reads a partial one.
-            script += f""" && printf '%s\\n' {shlex.quote(text)} "$mirror" >$$ && mv $$ {file}"""
-        return script
-
-    def _hosts_toml(self, host: str, *, server: str) -> str:
-        """Return a registry's `hosts.toml`, except for the entry for pulls, which the script appends from `$mirror`."""
-        text = f'server = "{server}"'
-        if self._mirror.policy is PullPolicy.NEVER:  # the engine must not pull from `server`
-            text += '\ncapabilities = ["push"]'
-        if host in self._pushes.registries:
-            text += f'\n[host."{_ADDRESS}{PUSH_PATH}/{host}"]\ncapabilities = ["push"]'
-        return text
+            raise _unreachable_error() from None
+        self._applied_configuration = script
 
     async def begin_step(self, step_id: str, options: BuildOptions | None) -> None:
         """Prepare for a step, which is a build if it has `options`. Call `end_step` even after an ExecutionError.
@@ -205,39 +144,26 @@ class AttemptGateway:
         """
         if options and not options.pushes:
             self._refuse_unrunnable_image(step_id)
-        if not self._steps:  # no other step is running, so `explain` does not need the earlier failures
+        if not self._running_steps:  # no other step is running, so `explain` does not need the earlier failures
             self._mirror.failures = {}
             self._pushes.failures = {}
-        self._steps[step_id] = options
+        self._running_steps[step_id] = options
         self._share_logins()
         if options is not None:
             await self._pushes.expect(options, self._insecure)
             # The engine logs in to an insecure registry itself.
             self.has_lent_login |= any(host in self._insecure for host in options.logins)
-        pull = next((one.pull for one in reversed(self._steps.values()) if one), None)
+        builds = self._running_builds()
+        pull = builds[-1].pull if builds else None
         runtime_images = self._store.own  # the image store of the agent's runtime, which knows the agent's policy
         self._mirror.policy = pull or runtime_images.tags.default
-        async with self._configuring:
+        async with self._configuration_lock:
             await self.connect()
 
     def end_step(self, step_id: str) -> None:
-        if (options := self._steps.pop(step_id, None)) is not None:
+        if (options := self._running_steps.pop(step_id, None)) is not None:
             self._pushes.forget(options)
             self._share_logins()
-
-    def _refuse_unrunnable_image(self, step_id: str) -> None:
-        if not (self._unrunnable and self._assign.needs_runnable_image):
-            return
-        *_, last_build = (one for one in self._assign.task.steps() if one.build and one.skip_reason is None)
-        if step_id == last_build.id:  # later tasks get the image of the last build, through the task's outputs
-            raise refused(f"a later task runs the image of this build, but {self._unrunnable}")
-
-    def _share_logins(self) -> None:
-        logins: dict[str, RegistryAuth] = {}
-        for build in self._steps.values():
-            if build:
-                logins.update(build.logins)
-        self._mirror.use_logins(logins)
 
     def explain(self, options: BuildOptions | None) -> str:
         """Describe a registry outage during a step that has just failed, or return "" if there was none.
@@ -278,18 +204,6 @@ class AttemptGateway:
         target = f"{BUILD_REGISTRY}/image:{name.rpartition(':')[2]}"
         return await self.succeeds(f"({docker} tag {name} {target} && {docker} push -q {target}) >&2")
 
-    async def _is_nested(self, registry: str) -> bool:
-        """Return whether `registry` runs inside the attempt: a service or container listens on its loopback port."""
-        port = loopback_port(registry)
-        if not port or port in self._servers:
-            return False
-        # A listening socket's line has its port in hexadecimal, a remote address of zeros, and the state 0A.
-        return await self.succeeds(f"cat /proc/net/tcp /proc/net/tcp6 | grep -q ':{port:04X} 0*:0000 0A'")
-
-    async def _require(self, script: str) -> None:
-        if not await self.succeeds(script):
-            raise _unreachable()
-
     async def succeeds(self, script: str) -> bool:
         """Run a script in the engine's container, and return whether it succeeded.
 
@@ -303,10 +217,82 @@ class AttemptGateway:
         finally:
             await pipes.close()
 
+    async def _listen_on_ports(self, tunnel: PortTunnel) -> None:
+        """Open the gateway's ports in the engine, and keep the tunnel alive until cancelled."""
+        if not all([await tunnel.listen(port) for port in self._servers]):
+            raise ExecutionError(FailureClass.LOST, "the tunnel of the previous agent process is still ending")
+        self._is_connected.set()
+        while True:  # repeat the request as a keepalive, because proxies close idle connections
+            await asyncio.sleep(_PING_S)
+            await tunnel.listen(MIRROR_PORT)
+
+    async def _handle_pull_or_push(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer a pull or a push, and note if the engine will fall back to the real registry with a login."""
+        # A PUT is a push even outside `PUSH_PATH`. It arrives there after a redirect, because the engine resolves the
+        # real registry's relative upload URL against the gateway.
+        is_push = request.path.startswith(f"{PUSH_PATH}/") or request.method == "PUT"
+        is_served = False
+        try:
+            response = await (self._pushes if is_push else self._mirror).handle(request)
+            fallback_status = 307 if is_push else 404  # sends the engine to the real registry
+            is_served = response.status != fallback_status
+            return response
+        finally:
+            if not is_served and any(build.logins for build in self._running_builds()):
+                self.has_lent_login = True
+
+    def _configuration(self) -> str:
+        """Return the script that writes the engine's `hosts.toml` files."""
+        mirrors = self._store.settings.registry_mirrors.items()
+        # Keep the settings in which a registry's URL names that same registry, as in `host:5000 = http://host:5000`.
+        servers = {host: url for host, url in mirrors if URL(url).raw_authority == host}
+        self._hosts |= {*servers, *self._pushes.registries}
+        files = [
+            HostsFile(
+                host=host,
+                server=servers.get(host, ""),
+                may_pull_from_server=self._mirror.policy is not PullPolicy.NEVER,
+                pushes_to_gateway=host in self._pushes.registries,
+            )
+            for host in sorted(self._hosts)
+        ]
+        return hosts_script(_CONFIGURATION, _ADDRESS, files, direct_hosts=[BUILD_REGISTRY, *self._insecure])
+
+    def _running_builds(self) -> list[BuildOptions]:
+        """Return the options of the running builds, in the order in which they began."""
+        return [options for options in self._running_steps.values() if options]
+
+    def _share_logins(self) -> None:
+        """Let the mirror pull with the registry logins of all running builds."""
+        logins: dict[str, RegistryAuth] = {}
+        for build in self._running_builds():
+            logins.update(build.logins)
+        self._mirror.use_logins(logins)
+
+    def _refuse_unrunnable_image(self, step_id: str) -> None:
+        """Refuse a build without a push if a later task must run its image, and this runtime cannot."""
+        if not (self._why_unrunnable and self._assign.needs_runnable_image):
+            return
+        *_, last_build = (step for step in self._assign.task.steps() if step.build and step.skip_reason is None)
+        if step_id == last_build.id:  # later tasks get the image of the last build, through the task's outputs
+            raise refused(f"a later task runs the image of this build, but {self._why_unrunnable}")
+
+    async def _is_inside_attempt(self, registry: str) -> bool:
+        """Return whether `registry` runs inside the attempt: a service or container listens on its loopback port."""
+        port = loopback_port(registry)
+        if not port or port in self._servers:
+            return False
+        # A listening socket's line has its port in hexadecimal, a remote address of zeros, and the state 0A.
+        return await self.succeeds(f"cat /proc/net/tcp /proc/net/tcp6 | grep -q ':{port:04X} 0*:0000 0A'")
+
+    async def _run_or_fail(self, script: str) -> None:
+        if not await self.succeeds(script):
+            raise _unreachable_error()
+
 
 def _server(handle: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]) -> ServeConnection:
     return web.Server(handle, handler_cancellation=True, access_log=None, auto_decompress=False)
 
 
-def _unreachable() -> ExecutionError:
+def _unreachable_error() -> ExecutionError:
     return ExecutionError(FailureClass.LOST, "the private engine could not be connected to the agent's images")

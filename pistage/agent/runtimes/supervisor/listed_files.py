@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import STDERR, FileChangedError, refuse_too_many
@@ -30,33 +30,28 @@ from pistage.wire.bundles import BundleEntry, FileKind, Inode
 
 #: The file types, by the first of the four hex digits of a mode.
 _KINDS: Final = {"8": FileKind.FILE, "4": FileKind.DIRECTORY, "a": FileKind.LINK}
-#: A record of `tell_file` in files.c. `findall` returns a tuple of these groups, with "" for those that did not match:
-#:
-#:   0  mode         `(?:(a)|[0-9b-f])[0-9a-f]*+`
-#:   1  is_link      `(a)`: the mode's first digit, if it means a symbolic link
-#:   2  size
-#:   3  seconds      of the mtime
-#:   4  nanoseconds  of the mtime
-#:   5  inode        INODE,USER,GROUP,CTIME_SECONDS,CTIME_NANOSECONDS, which an older supervisor omits
-#:   6  path         `([^\0]*+)\0`
-#:   7  target       `(?(2)…)` expects it only if `is_link` has matched; a pattern numbers its groups from 1
-#:   8  rest         `|(.+)`, instead of all the others: whatever follows the last complete record
-#:
-#: `++` and `*+` are possessive quantifiers, which never backtrack.
-_ROW: Final = re.compile(
-    r"((?:(a)|[0-9b-f])[0-9a-f]*+) ([0-9a-f]++) ([0-9a-f]++) ([0-9a-f]++)(?:,((?:[0-9a-f]++,){4}[0-9a-f]++))? "
-    r"([^\0]*+)\0(?(2)([^\0]*+)\0)|(.+)",
+#: A record of `tell_file` in files.c. `findall` returns a tuple of the nine groups, with "" for those that did not
+#: match. `++` and `*+` are possessive quantifiers, which never backtrack.
+_RECORD: Final = re.compile(
+    r"((?:(a)|[0-9b-f])[0-9a-f]*+) "  # mode, and within it is_link: the first digit of a symbolic link
+    r"([0-9a-f]++) "  # size
+    r"([0-9a-f]++) ([0-9a-f]++)"  # seconds and nanoseconds of the mtime
+    r"(?:,((?:[0-9a-f]++,){4}[0-9a-f]++))? "  # inode: INODE to CTIME_NANOSECONDS, which an older supervisor omits
+    r"([^\0]*+)\0"  # path
+    r"(?(2)([^\0]*+)\0)"  # target, only if is_link has matched
+    r"|(.+)",  # or else rest: whatever follows the last complete record
     re.DOTALL,
 )
-# Indexes into the groups of `_ROW`.
+# Indexes into the groups of `_RECORD`.
 _MODE_GROUP: Final = 0
 _PATH_GROUP: Final = 6
 _REST_GROUP: Final = 8
-_Row = tuple[str, tuple[str, ...]]  # a relative path, and the groups of its record
+#: A path relative to the tree's root, and the groups of its record. Plain tuples keep large listings fast.
+_ListedFile = tuple[str, tuple[str, ...]]
 _BATCH_BYTES: Final = 256 * limits.KIB  # a listing is parsed on a thread, in parts of this size
-_WORDS_MAX: Final = 1_000  # paths per command
-_ROW_BYTES_MAX: Final = 65_536  # more unparsed bytes than this cannot be one incomplete record
-_READS_AGAIN: Final = 3  # retries after a file changed while it was read
+_PATHS_PER_COMMAND: Final = 1_000
+_RECORD_BYTES_MAX: Final = 65_536  # more unparsed bytes than this cannot be one incomplete record
+_READ_RETRIES: Final = 3  # retries after a file changed while it was read
 _GROWING: Final = 1_000_000_000  # sent instead of the mtime's nanoseconds for a file that may grow, as in files.c
 
 
@@ -128,36 +123,36 @@ class ListedTree(ABC):
     async def find(self, selection: Selection) -> FoundFiles:
         entries: list[BundleEntry] = []
         others: list[str] = []
-        async with aclosing(self._listed("all", selection.roots, selection)) as listed:
-            async for rows in listed:
-                entries += await run_in_thread(_entries_in, rows)
-                others += [path for path, groups in rows if _kind_of(groups[_MODE_GROUP]) is None]
+        async with aclosing(self._list_in_batches("all", selection.roots, selection)) as batches:
+            async for batch in batches:
+                entries += await run_in_thread(_entries_in, batch)
+                others += [path for path, groups in batch if _kind_of(groups[_MODE_GROUP]) is None]
                 refuse_too_many(len(entries))
         await run_in_thread(partial(entries.sort, key=lambda entry: path_sort_key(entry.path)))
         return FoundFiles(entries=entries, others=sorted(others))
 
     async def fingerprint(self, selection: Selection) -> str:
         lines: list[str] = []
-        async with aclosing(self._listed("all", selection.roots, selection)) as listed:
-            async for rows in listed:
-                lines += await run_in_thread(_fingerprint_lines, rows)
+        async with aclosing(self._list_in_batches("all", selection.roots, selection)) as batches:
+            async for batch in batches:
+                lines += await run_in_thread(_fingerprint_lines, batch)
                 refuse_too_many(len(lines))
         return await run_in_thread(fingerprint_of_lines, lines)
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
         entries: list[BundleEntry] = []
-        for at in range(0, len(paths), _WORDS_MAX):
-            async for rows in self._listed("these", paths[at : at + _WORDS_MAX], None):
-                entries += _entries_in(rows)
+        for at in range(0, len(paths), _PATHS_PER_COMMAND):
+            async for batch in self._list_in_batches("these", paths[at : at + _PATHS_PER_COMMAND], None):
+                entries += _entries_in(batch)
         return entries
 
     async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
         """Yield the contents of `files` as one stream, cut into chunks of the sizes in `lengths`."""
         if not lengths:
             return
-        rows = await run_in_thread(b"".join, (self._row(file) for file in files if file.size))
-        async with self.reading(rows) as stream:
-            contents = _Contents(stream, self)
+        requests = await run_in_thread(b"".join, (self._read_request(file) for file in files if file.size))
+        async with self.reading(requests) as stream:
+            contents = _ContentsReader(stream, self)
             for length in lengths:
                 yield await contents.next(length)
             await stream.write_in(b"\n")
@@ -165,8 +160,7 @@ class ListedTree(ABC):
     async def start_of_file(self, name: str, bytes_max: int) -> bytes:
         """Read up to `bytes_max` bytes of a file in this directory. Return b"" if it is not a regular file."""
         found = [one for one in await self.look_at([name]) if one.kind is FileKind.FILE and one.size]
-        # `is_growing` reads only the first `size` bytes, even if the file is longer.
-        files = [replace(one, size=min(one.size, bytes_max), is_growing=True) for one in found]
+        files = [_first_bytes_of(file, bytes_max) for file in found]
         return b"".join([bytes(piece) async for piece in self.read(files, [one.size for one in files])])
 
     async def small_files(self, variable: str) -> dict[str, bytes]:
@@ -175,17 +169,17 @@ class ListedTree(ABC):
         Only regular files directly in the directory are read, within the size and count limits of `output_files`.
         `variable` names the directory in error messages, for example PISTAGE_OUTPUTS.
         """
-        for _ in range(_READS_AGAIN):
+        for _ in range(_READ_RETRIES):
             with suppress(FileChangedError):  # a parallel step is writing there
-                return await self._small_files(variable)
-        return await self._small_files(variable)
+                return await self._read_small_files(variable)
+        return await self._read_small_files(variable)
 
-    async def _small_files(self, variable: str) -> dict[str, bytes]:
+    async def _read_small_files(self, variable: str) -> dict[str, bytes]:
         found = await self.find(Selection(["*"]))
         files = [one for one in found.entries if one.kind is FileKind.FILE and "/" not in one.path]
         output_files.refuse_if_too_many(len(files), variable)
         bytes_max = output_files.FILE_BYTES_MAX
-        non_empty = [replace(one, size=min(one.size, bytes_max), is_growing=True) for one in files if one.size]
+        non_empty = [_first_bytes_of(file, bytes_max) for file in files if file.size]
         if sum(one.size for one in non_empty) > output_files.TAR_BYTES_MAX:  # as if they came in a tar archive
             raise output_files.too_large(variable)
         contents = [bytes(piece) async for piece in self.read(non_empty, [one.size for one in non_empty])]
@@ -194,7 +188,7 @@ class ListedTree(ABC):
             by_name[file.path] = data
         return by_name
 
-    def _row(self, file: BundleEntry) -> bytes:
+    def _read_request(self, file: BundleEntry) -> bytes:
         """Encode a file for the `contents` command, which uses the size and mtime to detect a change.
 
         Unlike a record of a listing, this is `SIZE SECONDS NANOSECONDS PATH<NUL>`, with decimal numbers.
@@ -203,15 +197,15 @@ class ListedTree(ABC):
         nanoseconds = _GROWING if file.is_growing else nanoseconds
         return f"{file.size} {seconds} {nanoseconds} {self._top}/{file.path}\0".encode("utf-8", "surrogateescape")
 
-    async def _listed(
-        self, how: str, paths: Iterable[str], selection: Selection | None
-    ) -> AsyncGenerator[list[_Row], None]:
+    async def _list_in_batches(
+        self, depth: Literal["all", "these"], paths: Iterable[str], selection: Selection | None
+    ) -> AsyncGenerator[list[_ListedFile], None]:
         """Yield batches of the listed files that `selection` takes, or of all listed files.
 
-        `how` is "all" to list `paths` and everything below them, or "these" to list only `paths`.
+        `depth` is "all" to list `paths` and everything below them, or "these" to list only `paths`.
         """
-        words = [f"{self._top}/{path}".rstrip("/") or "/" for path in paths]
-        async with self.listing([how, *words]) as stream:
+        absolute_paths = [f"{self._top}/{path}".rstrip("/") or "/" for path in paths]
+        async with self.listing([depth, *absolute_paths]) as stream:
             unread = bytearray()
             while (message := await stream.read_out()) is not None:
                 if message.stream == STDERR:
@@ -219,27 +213,32 @@ class ListedTree(ABC):
                 unread += message.data
                 may_be_complete = unread.endswith(b"\0\0")  # the end of a record, and then of the listing
                 if len(unread) >= _BATCH_BYTES or may_be_complete:
-                    rows, unread = await run_in_thread(self._parse, unread, selection)
-                    yield rows
-                    if len(unread) > _ROW_BYTES_MAX:
+                    batch, unread = await run_in_thread(self._parse_records, unread, selection)
+                    yield batch
+                    if len(unread) > _RECORD_BYTES_MAX:
                         break  # the output is not a listing, so fail below
                 if unread == b"\0":  # success: all records are parsed, and only the listing's final NUL is left
                     await stream.write_in(b"\n")
                     return
         raise self.broken("the file listing was cut off")
 
-    def _parse(self, listed: bytearray, selection: Selection | None) -> tuple[list[_Row], bytearray]:
-        """Return the selected rows of a part of a listing, and the bytes after its last complete row."""
-        found = _ROW.findall(listed.decode("utf-8", "surrogateescape"))
-        rest = found[-1][_REST_GROUP] if found else ""
+    def _parse_records(self, listed: bytearray, selection: Selection | None) -> tuple[list[_ListedFile], bytearray]:
+        """Return the selected files in a part of a listing, and the bytes after its last complete record."""
+        records = _RECORD.findall(listed.decode("utf-8", "surrogateescape"))
+        rest = records[-1][_REST_GROUP] if records else ""
         if rest:
-            found.pop()
+            records.pop()
         top_length = len(self._top)
-        rows = [(groups[_PATH_GROUP][top_length:].strip("/"), groups) for groups in found]
+        files = [(groups[_PATH_GROUP][top_length:].strip("/"), groups) for groups in records]
         if selection is not None:
             # The tree's root has the relative path "", and is never selected.
-            rows = [(path, groups) for path, groups in rows if path and selection.takes(path)]
-        return rows, bytearray(rest, "utf-8", "surrogateescape")
+            files = [(path, groups) for path, groups in files if path and selection.takes(path)]
+        return files, bytearray(rest, "utf-8", "surrogateescape")
+
+
+def _first_bytes_of(file: BundleEntry, bytes_max: int) -> BundleEntry:
+    """Return an entry for reading only the start of a file. With `is_growing`, the file may be longer than `size`."""
+    return replace(file, size=min(file.size, bytes_max), is_growing=True)
 
 
 def _kind_of(mode: str) -> FileKind | None:
@@ -247,10 +246,10 @@ def _kind_of(mode: str) -> FileKind | None:
     return _KINDS.get(mode[:-3])
 
 
-def _entries_in(rows: Iterable[_Row]) -> list[BundleEntry]:
-    """Convert rows to entries, omitting special files."""
+def _entries_in(files: Iterable[_ListedFile]) -> list[BundleEntry]:
+    """Convert listed files to entries, omitting special files."""
     entries = []
-    for path, groups in rows:
+    for path, groups in files:
         mode, _is_link, size, seconds, nanoseconds, inode, _full_path, target, _rest = groups
         kind = _kind_of(mode)
         if kind is None:
@@ -269,14 +268,14 @@ def _entries_in(rows: Iterable[_Row]) -> list[BundleEntry]:
     return entries
 
 
-def _fingerprint_lines(rows: Iterable[_Row]) -> list[str]:
+def _fingerprint_lines(files: Iterable[_ListedFile]) -> list[str]:
     """Return one line for each regular file and link. A hash of these lines shows whether any file has changed.
 
     The lines must equal those that `fingerprint_of` builds from entries. A link's line has its path and target. A
     file's line has its path, permissions, size, mtime and ctime, in the hexadecimal form of the listing.
     """
     lines = []
-    for path, groups in rows:
+    for path, groups in files:
         mode, is_link, size, seconds, nanoseconds, inode, _full_path, target, _rest = groups
         if is_link:
             lines.append(f"{path}\0\0{target}")
@@ -290,7 +289,7 @@ def _fingerprint_lines(rows: Iterable[_Row]) -> list[str]:
     return lines
 
 
-class _Contents:
+class _ContentsReader:
     """Reads the concatenated contents of a container's files, as the step supervisor streams them, in chunks of a
     requested length.
     """

@@ -20,7 +20,7 @@ import termios
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Message, Stream, hang_up, has_messages, transport_of
@@ -43,6 +43,13 @@ BLOCKING_BYTES: Final = 1_000_000
 _ENOUGH_BYTES: Final = 1536 * limits.KIB
 
 
+class _ReadProgress(NamedTuple):
+    """How many bytes of output had been read at a monotonic time."""
+
+    at_s: float
+    read_bytes: int
+
+
 class UrgentReads:
     """Pauses the reading of other containers' output while the output of an exited container is being read.
 
@@ -50,7 +57,7 @@ class UrgentReads:
     """
 
     def __init__(self) -> None:
-        self._count = 0
+        self._claim_count = 0
         self._no_claims = asyncio.Event()
         self._no_claims.set()
 
@@ -59,13 +66,13 @@ class UrgentReads:
         """Pause the reading of other containers' output for the duration of the `with` block, so that the caller's read
         has priority.
         """
-        self._count += 1
+        self._claim_count += 1
         self._no_claims.clear()
         try:
             yield
         finally:
-            self._count -= 1
-            if not self._count:
+            self._claim_count -= 1
+            if not self._claim_count:
                 self._no_claims.set()
 
     async def give_way(self) -> None:
@@ -99,23 +106,21 @@ class AttachedOutput:
         self.was_behind = False
         self._stream = stream
         self._urgent = urgent
-        # The last time with no pending data, and the bytes read by then.
-        self._caught_up_at = time.monotonic()
-        self._caught_up_bytes = 0
-        self._reading = asyncio.Lock()
-        self._held: deque[Message | None] = deque()  # messages buffered after the exit; None ends the stream
-        self._can_detect_exit = True  # whether the exit can be detected; assumed until `watch` finds out
+        self._read_lock = asyncio.Lock()
+        self._buffered: deque[Message | None] = deque()  # messages read ahead after the exit; None ends the stream
+        self._can_detect_exit = True  # assumed until `watch` finds out
         self._read_bytes = 0
-        self._samples = deque([(self._caught_up_at, 0)])  # (time, bytes read) samples over the last second
+        self._last_caught_up = self._progress()  # when no output was pending
+        self._recent_progress = deque([self._last_caught_up])  # samples from the last `_BEHIND_S`
 
     async def read_out(self) -> Message | None:
         """Return the next message, or None at the end of the stream. Raise `OSError` if the connection broke."""
-        if not self._held:
+        if not self._buffered:
             await self._urgent.give_way()
-            async with self._reading:
-                if not self._held:  # `_hold` may have buffered messages during the wait
+            async with self._read_lock:
+                if not self._buffered:  # `_hold` may have buffered messages during the wait
                     return await self._read()
-        return self._held.popleft()
+        return self._buffered.popleft()
 
     async def look(self) -> None:
         """Monitor how fast the container's output is read, and disconnect if reading is too slow.
@@ -126,8 +131,7 @@ class AttachedOutput:
         """
         while True:
             if self._is_caught_up():
-                self._caught_up_at = time.monotonic()
-                self._caught_up_bytes = self._read_bytes
+                self._last_caught_up = self._progress()
             if not self._can_detect_exit and self._is_too_slow():
                 self._hang_up()
                 return
@@ -163,19 +167,19 @@ class AttachedOutput:
 
     async def _hold(self) -> None:
         """Buffer `_ENOUGH_BYTES` of output, or all that is left. Disconnect if that takes longer than `_HANG_UP_S`."""
-        until = time.monotonic() + _HANG_UP_S
-        enough = self._read_bytes + _ENOUGH_BYTES
-        while self._read_bytes < enough:
-            async with self._reading:
+        deadline = time.monotonic() + _HANG_UP_S
+        target_bytes = self._read_bytes + _ENOUGH_BYTES
+        while self._read_bytes < target_bytes:
+            async with self._read_lock:
                 try:
                     async with asyncio.timeout(_LOOK_EVERY_S):
                         message = await self._read()
                 except TimeoutError:  # no data yet, but the stream has not ended
                     continue
-                self._held.append(message)
+                self._buffered.append(message)
             if message is None:
                 return
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 self._hang_up()
                 return
         self._record_safe_time()
@@ -184,7 +188,7 @@ class AttachedOutput:
         """Record that this client cannot block the engine from now on. Only the first call counts."""
         if self.safe_ns == _NOT_SAFE_YET:
             self.safe_ns = time.time_ns()
-            backlog_bytes = self._read_bytes - self._caught_up_bytes
+            backlog_bytes = self._read_bytes - self._last_caught_up.read_bytes
             self.was_behind = self._is_behind() and backlog_bytes >= BLOCKING_BYTES
 
     def _hang_up(self) -> None:
@@ -199,24 +203,27 @@ class AttachedOutput:
 
         A faster reader unblocks the engine within `OUTPUT_GRACE_S`, even if it does not know that the container exited.
         """
-        now = time.monotonic()
-        self._samples.append((now, self._read_bytes))
-        oldest_at, oldest_bytes = self._samples[0]
-        while now - oldest_at > _BEHIND_S and len(self._samples) > 1:
-            self._samples.popleft()
-            oldest_at, oldest_bytes = self._samples[0]
-        return self._is_behind() and self._read_bytes - oldest_bytes < _ENOUGH_BYTES
+        now = self._progress()
+        samples = self._recent_progress
+        samples.append(now)
+        while now.at_s - samples[0].at_s > _BEHIND_S and len(samples) > 1:
+            samples.popleft()
+        recent_bytes = now.read_bytes - samples[0].read_bytes
+        return self._is_behind() and recent_bytes < _ENOUGH_BYTES
+
+    def _progress(self) -> _ReadProgress:
+        return _ReadProgress(time.monotonic(), self._read_bytes)
 
     def _is_behind(self) -> bool:
-        return time.monotonic() - self._caught_up_at > _BEHIND_S
+        return time.monotonic() - self._last_caught_up.at_s > _BEHIND_S
 
     def _is_caught_up(self) -> bool:
         """Return whether a read is waiting for output, and none is pending in the stream's queue or the socket."""
         transport = transport_of(self._stream)
-        if transport is None or not self._reading.locked() or has_messages(self._stream):
+        if transport is None or not self._read_lock.locked() or has_messages(self._stream):
             return False
         socket = transport.get_extra_info("socket")
-        return socket is None or not _unread(socket.fileno())
+        return socket is None or not _unread_bytes(socket.fileno())
 
 
 async def close(stream: Stream) -> None:
@@ -225,7 +232,7 @@ async def close(stream: Stream) -> None:
         await stream.close()
 
 
-def _unread(fd: int) -> int:
+def _unread_bytes(fd: int) -> int:
     """Return the number of unread bytes in a socket."""
     count = array.array("i", [0])
     fcntl.ioctl(fd, termios.FIONREAD, count)

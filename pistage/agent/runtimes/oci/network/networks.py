@@ -1,11 +1,13 @@
 """Gives each OCI container a network namespace and connects it to its networks.
 
-Namespaces are created in advance and removed later, both in batches, so a container that joins no network does not wait
-for any external program. A namespace is never reused.
-
 Every container is connected to the "router", a network namespace of the agent. A network is a routing table in the
-router. A container's record, its `NetworkMember`, has the table id of each of its networks in `tables`. The container's
-`number` is the offset of its address in the subnet, and also names its namespace.
+router. A container's namespace is identified by a `number`, which is also the offset of its address in the subnet.
+
+A namespace is never reused, and passes through three stages:
+
+1. Spare: a background task has created it in advance, so a container that joins no network waits for no program.
+2. Attached: it belongs to a container, whose record is a `NetworkMember`.
+3. Detached: its container has stopped. The background task removes such namespaces in batches.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import secrets
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from ipaddress import IPv4Network
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -35,10 +38,10 @@ log = logging.getLogger(__name__)
 
 #: The most spare network namespaces that the agent aims for, and creates in one batch. The agent starts with one spare,
 #: and aims for one more after each container that it attaches, up to this limit.
-_SPARES: Final = 8
+_SPARES_MAX: Final = 8
 #: The interval for removing the namespaces of stopped containers in one batch, and for checking outbound access while
 #: containers exist.
-_TEND_EVERY_S: Final = 2.0
+_MAINTAIN_EVERY_S: Final = 2.0
 
 
 class ContainerEndpoint(Frozen):
@@ -64,19 +67,19 @@ class Networks:
         self._privileges = privileges
         self._members = NetworkMembers(self._directory / "members")
         self._router: Router | None = None
-        self._spares: deque[int] = deque()  # the numbers of the namespaces that are ready for a new container
-        # The namespaces that are yet to be removed, each with the count of networks that its container had joined. The
-        # router has to delete one routing rule for each of these networks.
-        self._ended: dict[int, int] = {}
-        # A counter from which new namespace numbers are derived. It starts at random, to avoid the numbers of veth
-        # pairs that the kernel is still removing.
-        self._rotation = secrets.randbelow(2**24)
-        self._attached_count = 0
-        self._is_adopted = False  # the state from before a restart is loaded, so `_members` is complete
-        self._work_is_due = asyncio.Event()  # wakes `_tend`
-        # Waiters for a spare namespace, at most one per starting container.
-        self._waiting: list[asyncio.Future[None]] = []
-        self._tending: asyncio.Task[None] | None = None
+        self._is_state_recovered = False  # from before a restart, so `_members` is complete
+
+        self._spares: deque[int] = deque()  # namespace numbers
+        # By namespace number, how many networks its container had joined. The router has a rule to delete for each.
+        self._detached: dict[int, int] = {}
+        self._attached_count = 0  # since the agent started
+        # New numbers are derived from this. It starts at random, to avoid the numbers of veth pairs that the kernel is
+        # still removing.
+        self._number_counter = secrets.randbelow(2**24)
+
+        self._maintenance_task: asyncio.Task[None] | None = None
+        self._maintenance_is_due = asyncio.Event()
+        self._spare_waiters: list[asyncio.Future[None]] = []  # at most one per starting container
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """Recover the state from before an agent restart, and start the router if necessary.
@@ -84,8 +87,8 @@ class Networks:
         Raise `PistageError` (`usage`) if container networking does not work on this machine.
         """
         try:
-            await self._adopt()
-            self._is_adopted = True
+            await self._recover_state()
+            self._is_state_recovered = True
             await self._repair()
         except (ToolError, OSError) as error:
             raise PistageError(
@@ -93,8 +96,8 @@ class Networks:
                 f"no network can be created for containers ({error})",
                 hint="install iproute2 and util-linux; in a container, the agent needs to be privileged",
             ) from None
-        self._work_is_due.set()
-        self._tending = background.create_task(self._tend())
+        self._maintenance_is_due.set()
+        self._maintenance_task = background.create_task(self._maintain())
 
     async def attach(
         self, container: str, *, attempt_id: str, hostname: str, networks: Sequence[tuple[str, Sequence[str]]] = ()
@@ -104,12 +107,8 @@ class Networks:
         `networks` lists the networks to join, as pairs of a name and the container's aliases in that network. Container
         and network names must be unique on the agent. Raise `ExecutionError` on failure.
         """
-        aliases: dict[str, list[str]] = {}
-        for network, own in networks:
-            aliases.setdefault(network, []).extend(own)
-        for name in [hostname, *(alias for own in aliases.values() for alias in own)]:
-            if not name_resolution.HOST_NAME.fullmatch(name):
-                raise ExecutionError(FailureClass.REFUSED, f"{name!r} is not a valid host name")
+        aliases = _aliases_by_network(networks)
+        _check_host_names([hostname, *chain.from_iterable(aliases.values())])
         try:
             router = await self._wait_for_spare()
             member = self._members.get(container) or await self._join(router, container, attempt_id, hostname, aliases)
@@ -135,7 +134,7 @@ class Networks:
         """
         if (member := self._members.get(container)) is not None:
             self._members.remove(member)
-            self._ended[member.number] = len(member.tables)
+            self._detached[member.number] = len(member.tables)
 
     def detach_attempt(self, attempt_id: str) -> None:
         """Detach all containers of an attempt."""
@@ -157,16 +156,16 @@ class Networks:
 
         If containers are still attached, that namespace is left in place for the restarted agent to take over.
         """
-        if self._tending is not None:
-            self._tending.cancel()
-            await asyncio.wait([self._tending])
-        self._wake()
-        if self._is_adopted and not self._members:
+        if self._maintenance_task is not None:
+            self._maintenance_task.cancel()
+            await asyncio.wait([self._maintenance_task])
+        self._wake_spare_waiters()
+        if self._is_state_recovered and not self._members:
             router = Router.find(self._directory, self._privileges)
             if router:
                 await router.stop()
 
-    async def _adopt(self) -> None:
+    async def _recover_state(self) -> None:
         """Take over the router of an earlier agent process if containers are still attached to it, or else stop it."""
         router = Router.find(self._directory, self._privileges)
         if router is None:
@@ -177,9 +176,9 @@ class Networks:
         if not self._members:
             await router.stop()  # start a new router, because the settings may have changed
             return
-        kept = {member.number for member in self._members}
+        attached = {member.number for member in self._members}
         self._router = router
-        self._ended = {number: count for number, count in network_counts.items() if number not in kept}
+        self._detached = {number: count for number, count in network_counts.items() if number not in attached}
         await self._set_outbound_access(router)
 
     async def _wait_for_spare(self) -> Router:
@@ -189,12 +188,12 @@ class Networks:
         namespace from `_spares` before the next `await`, or another container may take the namespace first.
         """
         while self._router is None or not self._spares or not self._is_working(self._router):
-            if self._tending is None or self._tending.done():
+            if self._maintenance_task is None or self._maintenance_task.done():
                 raise ToolError("the agent is stopping")
-            woken = asyncio.get_running_loop().create_future()
-            self._waiting.append(woken)
-            self._work_is_due.set()
-            await woken
+            waiter = asyncio.get_running_loop().create_future()
+            self._spare_waiters.append(waiter)
+            self._maintenance_is_due.set()
+            await waiter
         return self._router
 
     async def _join(
@@ -203,7 +202,7 @@ class Networks:
         """Give a container a spare namespace, and connect it to its networks, which are the keys of `aliases`."""
         number = self._spares.popleft()
         self._attached_count += 1
-        self._work_is_due.set()
+        self._maintenance_is_due.set()
         member = NetworkMember(
             container=container,
             attempt_id=attempt_id,
@@ -223,7 +222,7 @@ class Networks:
             raise
         return member
 
-    async def _tend(self) -> None:
+    async def _maintain(self) -> None:
         """Maintain container networking in the background, until cancelled.
 
         This restarts routing and outbound access if they have stopped, creates network namespaces in advance, and
@@ -231,28 +230,30 @@ class Networks:
         nothing half created. The loop sleeps while there are no containers.
         """
         clock = asyncio.get_running_loop().time
-        removed_at = clock()
+        last_removal_at = clock()
         while True:
-            is_idle = not self._members and not self._ended
-            await wait_at_most(self._work_is_due, None if is_idle else _TEND_EVERY_S)  # None waits without a limit
-            self._work_is_due.clear()
+            is_idle = not self._members and not self._detached
+            timeout_s = None if is_idle else _MAINTAIN_EVERY_S
+            await wait_at_most(self._maintenance_is_due, timeout_s)
+            self._maintenance_is_due.clear()
             try:
                 router = await self._repair()
                 if len(self._spares) < self._spares_wanted:
                     await self._make_spares(router)
             except (ToolError, OSError) as error:
                 log.debug("container network setup failed: %s", error)
-                self._wake(error)
+                self._wake_spare_waiters(error)
             finally:
-                self._wake()
-            if self._router is not None and self._ended and clock() - removed_at >= _TEND_EVERY_S:
-                removed_at = clock()
-                await self._remove_ended(self._router)
+                self._wake_spare_waiters()
+            if self._router is not None and self._detached and clock() - last_removal_at >= _MAINTAIN_EVERY_S:
+                last_removal_at = clock()
+                await self._remove_detached(self._router)
 
-    def _wake(self, error: Exception | None = None) -> None:
+    def _wake_spare_waiters(self, error: Exception | None = None) -> None:
         """Wake the containers that wait for a spare namespace, or make them fail with `error`."""
-        waiting, self._waiting = self._waiting, []
-        for future in waiting:
+        waiters = self._spare_waiters
+        self._spare_waiters = []
+        for future in waiters:
             if error is not None:
                 fail_future(future, error)
             elif not future.done():
@@ -260,7 +261,7 @@ class Networks:
 
     @property
     def _spares_wanted(self) -> int:
-        return min(_SPARES, self._attached_count + 1)
+        return min(_SPARES_MAX, self._attached_count + 1)
 
     def _is_working(self, router: Router) -> bool:
         """Return whether the router runs, and outbound access is working, known to be impossible, or turned off."""
@@ -269,22 +270,24 @@ class Networks:
         return router.has_way_out or bool(self.lacks) or not self._settings.oci_outbound
 
     async def _repair(self) -> Router:
-        """Restart any stopped part of container networking, and return the working `Router`.
+        """Restart the router and its outbound access (slirp4netns) if they have stopped, and return the router."""
+        router = self._router
+        if router is None or not router.is_alive:
+            router = await self._start_router()
+        if not self._is_working(router):
+            await self._set_outbound_access(router)
+        return router
 
-        The parts are the router, a network namespace that routes the containers' traffic, and slirp4netns, which
-        provides outbound access.
-        """
-        if self._router is None or not self._router.is_alive:
-            if self._router is not None:
-                log.warning("the router for containers has stopped: running containers have lost their network")
-                await self._router.stop()
-            self._spares.clear()
-            self._ended.clear()
-            self._members.load(addresses={})  # no container is connected, so this deletes all saved members
-            self.lacks = ()
-            self._router = await Router.start(self._directory, IPv4Network(self._settings.oci_subnet), self._privileges)
-        if not self._is_working(self._router):
-            await self._set_outbound_access(self._router)
+    async def _start_router(self) -> Router:
+        """Start a new router. All namespaces of an earlier one are forgotten."""
+        if self._router is not None:
+            log.warning("the router for containers has stopped: running containers have lost their network")
+            await self._router.stop()
+        self._spares.clear()
+        self._detached.clear()
+        self._members.load(addresses={})  # no container is connected, so this deletes all saved members
+        self.lacks = ()
+        self._router = await Router.start(self._directory, IPv4Network(self._settings.oci_subnet), self._privileges)
         return self._router
 
     async def _set_outbound_access(self, router: Router) -> None:
@@ -298,35 +301,53 @@ class Networks:
                 "to open /dev/net/tun when it starts, or `oci_outbound: false`",
             )
 
-    async def _make_spares(self, router: Router) -> None:
-        """Create a batch of spare namespaces, taking free numbers of the subnet in rotation."""
-        taken = {*self._spares, *self._ended, *(member.number for member in self._members)}
+    def _choose_free_numbers(self, router: Router) -> list[int]:
+        """Choose the numbers for a batch of spares, in rotation. Return fewer, or none, if the subnet is full."""
+        in_use = {*self._spares, *self._detached, *(member.number for member in self._members)}
         # Containers can use the numbers from `FIRST_NUMBER` on, except for the last one, the broadcast address.
-        size = router.subnet.num_addresses - FIRST_NUMBER - 1
-        count = min(self._spares_wanted, size - len(taken))
-        if count <= 0:
+        usable_count = router.subnet.num_addresses - FIRST_NUMBER - 1
+        count = min(self._spares_wanted, usable_count - len(in_use))
+        numbers: list[int] = []
+        while len(numbers) < count:
+            self._number_counter += 1
+            number = FIRST_NUMBER + self._number_counter % usable_count
+            if number not in in_use:
+                numbers.append(number)
+        return numbers
+
+    async def _make_spares(self, router: Router) -> None:
+        """Create a batch of spare namespaces. Raise ToolError if the subnet is full and no spare is left."""
+        numbers = self._choose_free_numbers(router)
+        if not numbers:
             if self._spares:
                 return
             raise ToolError(f"all addresses of oci_subnet {router.subnet} are in use")
-        numbers: list[int] = []
-        while len(numbers) < count:
-            self._rotation += 1
-            number = FIRST_NUMBER + self._rotation % size
-            if number not in taken:
-                numbers.append(number)
         try:
             await router.make(numbers)
         except BaseException:
             # Have the partly created namespaces removed. Each of them has joined 0 networks.
-            self._ended |= dict.fromkeys(numbers, 0)
+            self._detached |= dict.fromkeys(numbers, 0)
             raise
         self._spares += numbers
 
-    async def _remove_ended(self, router: Router) -> None:
-        ended = dict(self._ended)
+    async def _remove_detached(self, router: Router) -> None:
+        detached = dict(self._detached)
         try:
-            await router.remove(ended)
+            await router.remove(detached)
         except ToolError as error:  # expected for namespaces that were only partly created
             log.debug("network cleanup for stopped containers failed: %s", error)
-        for number in ended:
-            self._ended.pop(number, None)
+        for number in detached:
+            self._detached.pop(number, None)
+
+
+def _aliases_by_network(networks: Sequence[tuple[str, Sequence[str]]]) -> dict[str, list[str]]:
+    merged: dict[str, list[str]] = {}
+    for network, aliases in networks:
+        merged.setdefault(network, []).extend(aliases)
+    return merged
+
+
+def _check_host_names(names: Sequence[str]) -> None:
+    for name in names:
+        if not name_resolution.HOST_NAME.fullmatch(name):
+            raise ExecutionError(FailureClass.REFUSED, f"{name!r} is not a valid host name")

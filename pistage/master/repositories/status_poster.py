@@ -1,21 +1,16 @@
 """Posts commit statuses to a Git provider, one at a time, sending only the latest state of each.
 
-Each run stores what has been posted for it in `posted`. The first line is the pipeline's own status, as `STATE
-DESCRIPTION`. Every further line is the status of a deployment, as `STATE DESCRIPTION CONTEXT`, where the context is the
-status's name. A status is posted again if its line differs from the stored one. The description `?` marks a pending
-status that was about to be posted, and may or may not have arrived.
+A pipeline has one status on a commit, its "check", and one more for each environment that it deploys to. A `_Report`
+holds these statuses. Several runs can contribute to a report, if several refs point to the commit. Each such run is a
+"part" of the report. A "batch" holds the reports of all pipelines on one commit.
 
-An `OpenStatus`, or "part", is the data of one run that contributes to a status. A "check" is a pipeline's own status,
-as opposed to the status of one of its deployments. A `standing` holds the facts about a run or a deployment from which
-its status is computed. A part `has_ended` when its run is over. It `is_final` once that result has also been posted, or
-posting has been given up. Its `problem` is the error of its last post, if that failed.
+Each part stores what was last posted for it, in `posted`. A status is sent again if its line differs:
 
-The statuses are grouped at three levels:
+    failure DESCRIPTION                                 the check
+    success DESCRIPTION Deploy to test: Pistage/ci      a deployment, with the name of its status
+    pending ? Deploy to prod: Pistage/ci                a deployment whose status may or may not have arrived
 
-- A `CommitStatus` is one status, and takes one request to the provider.
-- A `_Due` is one check with the statuses of its deployments. Its `said` is the text for `posted`, and its `untold` are
-  those of its statuses that have to be sent.
-- A batch (`together`) is the list of all `_Due` of one commit.
+A part becomes final once its run has ended and the result is posted, or once posting has been given up.
 """
 
 from __future__ import annotations
@@ -66,51 +61,50 @@ class _DeploymentResult(NamedTuple):
     run_id: str
 
 
-class _Due(Frozen, kw_only=False):
-    """The commit statuses to post to the Git provider for one pipeline on one commit.
+class _Report(Frozen, kw_only=False):
+    """The statuses of one pipeline on one commit. `parts` lists only the runs that still need posting."""
 
-    `status` is the pipeline's own status, and `deployments` has the statuses of its deployments. Several runs can
-    contribute to the same status. `parts` has an item for each such run whose final result has not been posted yet.
-    """
-
-    status: CommitStatus
+    check: CommitStatus
     parts: list[OpenStatus]
     deployments: list[CommitStatus]
 
     @property
-    def said(self) -> str:
-        """Serialize this commit status and those of its deployments, one per line.
-
-        This text is stored to remember what has been posted to the Git provider.
-        """
-        return "\n".join(map(self._line_of, (self.status, *self.deployments)))
+    def statuses(self) -> tuple[CommitStatus, ...]:
+        """Return the statuses in posting order. The check is first, or a deployment could turn the commit green."""
+        return (self.check, *self.deployments)
 
     @property
-    def untold(self) -> list[CommitStatus]:
-        """Return the commit statuses that the Git provider may not have received yet, in posting order.
-
-        The pipeline's own status comes before the statuses of its deployments. Otherwise, a successful deployment alone
-        could turn the commit green.
-        """
-        # After a failed request, none of a run's stored lines is known to have arrived.
-        posted_by_part = [set() if part.problem else set(part.posted.split("\n")) for part in self.parts]
-        untold = []
-        for status in (self.status, *self.deployments):
-            if any(self._line_of(status) not in posted for posted in posted_by_part):
-                untold.append(status)
-        return untold
-
-    def _line_of(self, one: CommitStatus) -> str:
-        line = f"{one.state} {one.description}"
-        return line if one is self.status else f"{line} {one.context}"
+    def text(self) -> str:
+        """Return what each part stores in `posted` once all statuses have been sent."""
+        return "\n".join(map(self._line_of, self.statuses))
 
     @property
     def is_posted(self) -> bool:
-        """Return whether the Git provider is known to have these commit statuses already.
+        """Return whether the provider is known to have all statuses. After a failed request, that is unknown."""
+        return all(part.posted == self.text and not part.problem for part in self.parts)
 
-        Returns False after a failed request, whose outcome is unknown.
-        """
-        return all(one.posted == self.said and not one.problem for one in self.parts)
+    @property
+    def unsent(self) -> list[CommitStatus]:
+        """Return the statuses that the provider may lack, in posting order."""
+        # After a failed request, none of a part's stored lines is known to have arrived.
+        lines_by_part = [set() if part.problem else set(part.posted.split("\n")) for part in self.parts]
+        unsent = []
+        for status in self.statuses:
+            if any(self._line_of(status) not in lines for lines in lines_by_part):
+                unsent.append(status)
+        return unsent
+
+    def _line_of(self, status: CommitStatus) -> str:
+        line = f"{status.state} {status.description}"
+        return line if status is self.check else f"{line} {status.context}"
+
+
+class _CheckKey(NamedTuple):
+    """Identifies a check at the provider."""
+
+    commit: str
+    ref: str  # "" except on GitLab, because other providers have one status for all refs of a commit
+    context: str  # the name of the status
 
 
 class StatusPoster:
@@ -166,15 +160,15 @@ class StatusPoster:
         batches = await self._batches(repository, statuses)
         probes = probes or RetryProbes()
         for key in probes.begin_round(batches):  # new batches first, then failed ones, the least recently tried first
-            together = batches[key]
+            batch = batches[key]
             may_retry = is_retry and probes.admits(key)
-            must_send = may_retry or _has_untried_status(together)
+            must_send = may_retry or _has_untried_status(batch)
             if not must_send:
-                # Send nothing. For the statuses that are already posted, this only records that their runs have ended.
-                await self._post_together(repository, [one for one in together if one.is_posted])
+                # Send nothing. For the reports that are already posted, this only records that their runs have ended.
+                await self._post_batch(repository, [report for report in batch if report.is_posted])
                 continue
             try:
-                await self._post_together(repository, together)
+                await self._post_batch(repository, batch)
             except PistageError as error:
                 probes.note(key, error)
                 if _is_outage(error):
@@ -184,43 +178,44 @@ class StatusPoster:
         if probes.problem is not None:  # an error that was noted in the loop above
             raise probes.problem
 
-    async def _batches(self, repository: StoredRepository, statuses: list[OpenStatus]) -> dict[str, list[_Due]]:
-        """Compute the commit statuses to post, grouped by commit.
+    async def _batches(self, repository: StoredRepository, statuses: list[OpenStatus]) -> dict[str, list[_Report]]:
+        """Compute the reports to post, grouped by commit.
 
-        A Git provider may combine the statuses of a group into one overall result. On GitLab, the statuses are grouped
-        by both commit and ref.
+        GitLab collects the statuses of each commit and ref in a "GitLab pipeline", which is unrelated to the pipelines
+        of Pistage. There, each ref of a commit has its own batch.
         """
-        # `has_pipelines` means that the provider is GitLab. It collects the statuses of each commit and ref in a
-        # "GitLab pipeline", which is unrelated to the pipelines of Pistage.
         has_pipelines = bool(statuses) and await self._has_pipelines(repository)
-        # The runs that contribute to each status, by commit, ref and context.
-        shared: defaultdict[tuple[str, str, str], list[OpenStatus]] = defaultdict(list)
-        for one in statuses:
-            ref = one.source_ref if has_pipelines else ""  # other providers have one status for all refs of a commit
-            shared[one.commit, ref, one.context].append(one)
-        batches: defaultdict[str, list[_Due]] = defaultdict(list)
-        for (commit, ref, context), parts in shared.items():
-            state, description, run_id = verdict_of([one.standing for one in parts])  # of the run with the worst state
-            status = CommitStatus(
-                commit=commit,
-                context=in_scope(context, repository.status_scope),  # keeps repositories with the same URL apart
-                state=state,
-                description=description,
-                url=self._url_of(repository.project, run_id),
-                ref=ref or next(one.ref for one in parts if one.run_id == run_id),
-            )
-            open_parts = [one for one in parts if _needs_posting(one)]
-            deployments = self._deployments(repository, status, parts, is_gitlab=has_pipelines)
-            batches[f"{commit} {ref}"].append(_Due(status, open_parts, deployments))
-        return {key: batch for key, batch in batches.items() if _has_open_part(batch)}
+        parts_by_check: defaultdict[_CheckKey, list[OpenStatus]] = defaultdict(list)
+        for part in statuses:
+            ref = part.source_ref if has_pipelines else ""
+            parts_by_check[_CheckKey(part.commit, ref, part.context)].append(part)
+        batches: defaultdict[str, list[_Report]] = defaultdict(list)
+        for key, parts in parts_by_check.items():
+            check = self._check(repository, key, parts)
+            open_parts = [part for part in parts if _needs_posting(part)]
+            deployments = self._deployments(repository, check, parts, is_gitlab=has_pipelines)
+            batches[f"{key.commit} {key.ref}"].append(_Report(check, open_parts, deployments))
+        return {batch_key: batch for batch_key, batch in batches.items() if _has_open_part(batch)}
+
+    def _check(self, repository: StoredRepository, key: _CheckKey, parts: list[OpenStatus]) -> CommitStatus:
+        """Build a pipeline's own status, which describes the run with the worst state."""
+        state, description, run_id = verdict_of([part.standing for part in parts])
+        return CommitStatus(
+            commit=key.commit,
+            context=in_scope(key.context, repository.status_scope),  # keeps repositories with the same URL apart
+            state=state,
+            description=description,
+            url=self._url_of(repository.project, run_id),
+            ref=key.ref or next(part.ref for part in parts if part.run_id == run_id),
+        )
 
     def _deployments(
         self, repository: StoredRepository, check: CommitStatus, parts: list[OpenStatus], *, is_gitlab: bool
     ) -> list[CommitStatus]:
         """Build one commit status for each environment to which a pipeline deploys a commit.
 
-        Each status describes the newest run that deploys to the environment. `check` is the pipeline's own commit
-        status. A status that was posted as pending is kept up to date until it is final.
+        Each status describes the newest run that deploys to the environment. A status that was posted as pending is
+        kept up to date until it is final.
 
         On GitLab, any status other than success blocks the commit's GitLab pipeline. There, only
         successful deployments are reported, and failed ones whose failure also fails `check`.
@@ -243,91 +238,105 @@ class StatusPoster:
             row = await forge_queries.named(snapshot, repository.project, repository.settings.forge)
         return row is not None and codec.from_json(Forge, row["spec"]).kind is ForgeKind.GITLAB
 
-    async def _post_together(self, repository: StoredRepository, together: list[_Due]) -> None:
-        """Post a group of statuses. Successes are posted last, and only if no earlier status was rejected.
+    async def _post_batch(self, repository: StoredRepository, batch: list[_Report]) -> None:
+        """Post the reports of one commit. Successes are posted last, and only if no earlier status was rejected.
 
         The order matters because a GitLab pipeline, or a required status pattern on Gitea, is green as soon as all
         statuses posted so far are green.
 
-        An outage is raised at once. Any other error is recorded for the affected runs, and the next status is tried.
+        An outage is raised at once. Any other error is recorded for the affected runs, and the next report is tried.
         The latest error is raised at the end, unless retrying has been given up for all affected runs.
         """
-        due = sorted(
-            (one for one in together if not one.is_posted), key=lambda one: one.status.state is StatusState.SUCCESS
-        )
-        for one in together:
-            if one.is_posted:
-                await self._record(one)
-        with_unsent_check = [one for one in due if one.status in one.untold]  # in the others, only deployments changed
-        refusal = None  # the latest error
-        # Whether retrying has been given up for every run that had an error. It matters only if there is a `refusal`.
+        due = [report for report in batch if not report.is_posted]
+        due.sort(key=lambda report: report.check.state is StatusState.SUCCESS)
+        for report in batch:
+            if report.is_posted:
+                await self._record_posted(report)
+        with_unsent_check = [report for report in due if report.check in report.unsent]
+        last_error: PistageError | None = None
+        # Whether retrying has been given up for every run that had an error.
         is_given_up = True
-        for one in due:
-            try:
-                if refusal is not None and _is_held_back(one, refusal):
-                    raise refusal  # do not send this status; the handler below records the earlier error for it
-                await self._send_due(repository, one, with_unsent_check)
-            except PistageError as error:
-                refusal = error
-                for part in one.parts:
-                    is_part_given_up = await self._record_problem(part, error)
-                    is_given_up = is_given_up and is_part_given_up
-                if _is_outage(error):
-                    raise
-            else:
-                await self._record(one)
-        if refusal is not None and not is_given_up:
-            raise refusal
+        for report in due:
+            error = await self._try_to_send(repository, report, with_unsent_check, earlier_error=last_error)
+            if error is None:
+                await self._record_posted(report)
+                continue
+            last_error = error
+            for part in report.parts:
+                if not await self._record_problem(part, error):
+                    is_given_up = False
+            if _is_outage(error):
+                raise error
+        if last_error is not None and not is_given_up:
+            raise last_error
 
-    async def _send_due(self, repository: StoredRepository, one: _Due, with_unsent_check: list[_Due]) -> None:
-        """Send those statuses of one pipeline that the provider may lack.
+    async def _try_to_send(
+        self,
+        repository: StoredRepository,
+        report: _Report,
+        with_unsent_check: list[_Report],
+        *,
+        earlier_error: PistageError | None,
+    ) -> PistageError | None:
+        """Send those statuses of a report that the provider may lack. Return the error that prevented that, or None.
 
-        `with_unsent_check` lists, in posting order, the pipelines of the commit whose own status has to be sent.
+        `with_unsent_check` lists, in posting order, the reports of the batch whose check has to be sent.
         """
-        if _must_announce_last(with_unsent_check) and one is with_unsent_check[0]:
-            # Keep the commit from turning green until the last check has arrived.
-            last_check = with_unsent_check[-1].status
-            await self._send(repository, replace(last_check, state=StatusState.PENDING))
-        await self._record_intent(one)
-        for status in one.untold:
-            await self._send(repository, status)
+        if earlier_error is not None and _is_held_back(report, earlier_error):
+            return earlier_error
+        try:
+            if _must_announce_last(with_unsent_check) and report is with_unsent_check[0]:
+                # Keep the commit from turning green until the last check has arrived.
+                last_check = with_unsent_check[-1].check
+                await self._send(repository, replace(last_check, state=StatusState.PENDING))
+            await self._record_intent(report)
+            for status in report.unsent:
+                await self._send(repository, status)
+        except PistageError as error:
+            return error
+        return None
 
     async def _send(self, repository: StoredRepository, status: CommitStatus) -> None:
         at_forge = await self._remotes.at_forge(repository)
         if at_forge is not None:
             await at_forge.post_status(status)
 
-    async def _record_intent(self, due: _Due) -> None:
+    async def _record_intent(self, report: _Report) -> None:
         """Record which deployments are about to get a pending status, so that the next leader can end it."""
-        opening = [one for one in due.untold if one is not due.status and one.state in _UNDER_WAY]
-        for part in (one for one in due.parts if not one.is_final):
-            known = {deployment_context(due.status.context, name) for name in _OPEN_DEPLOYMENT.findall(part.posted)}
-            lines = "".join(f"\n{one.state} ? {one.context}" for one in opening if one.context not in known)
-            if lines:
+        pending = [status for status in report.unsent if status is not report.check and status.state in _UNDER_WAY]
+        for part in report.parts:
+            if part.is_final:
+                continue
+            environments = _OPEN_DEPLOYMENT.findall(part.posted)
+            recorded = {deployment_context(report.check.context, environment) for environment in environments}
+            new_statuses = [status for status in pending if status.context not in recorded]
+            if new_statuses:
+                lines = "".join(f"\n{status.state} ? {status.context}" for status in new_statuses)
                 intent = RecordStatus(run_id=part.run_id, posted=part.posted + lines, problem=part.problem)
                 await self._replica.propose(intent)
 
-    async def _record(self, due: _Due) -> None:
-        """Record for each contributing run that the statuses are posted, and that this is final if it has ended."""
-        for one in due.parts:
-            if one.posted != due.said or one.problem or one.has_ended:
-                await self._replica.propose(RecordStatus(run_id=one.run_id, posted=due.said, is_final=one.has_ended))
+    async def _record_posted(self, report: _Report) -> None:
+        """Record for each part that the statuses are posted, and that this is final if its run has ended."""
+        for part in report.parts:
+            if part.posted != report.text or part.problem or part.has_ended:
+                record = RecordStatus(run_id=part.run_id, posted=report.text, is_final=part.has_ended)
+                await self._replica.propose(record)
 
-    async def _record_problem(self, one: OpenStatus, error: PistageError) -> bool:
+    async def _record_problem(self, part: OpenStatus, error: PistageError) -> bool:
         """Record a failure to post a run's commit status, and return whether to stop retrying.
 
         Retries normally stop some time after the run has finished. If the run is for the latest commit of a ref,
         retries continue for as long as the error is temporary, because the Git provider may still show an outdated
         success.
         """
-        is_old = one.has_ended and self._replica.now_ms() > (one.finished_at or 0) + limits.NOTICE_AGE_MAX_MS
-        is_given_up = is_old and not (one.is_at_head and error.code in TRANSIENT_CODES)
+        is_old = part.has_ended and self._replica.now_ms() > (part.finished_at or 0) + limits.NOTICE_AGE_MAX_MS
+        is_given_up = is_old and not (part.is_at_head and error.code in TRANSIENT_CODES)
         # Propose nothing if the command would store the values that the run already has.
-        is_recorded = one.is_final == is_given_up and one.problem == str(error)[: limits.REASON_CHARS_MAX]
+        is_recorded = part.is_final == is_given_up and part.problem == str(error)[: limits.REASON_CHARS_MAX]
         if not is_recorded:
-            await self._replica.propose(RecordStatus(run_id=one.run_id, problem=str(error), is_final=is_given_up))
+            await self._replica.propose(RecordStatus(run_id=part.run_id, problem=str(error), is_final=is_given_up))
         if is_given_up:
-            log.warning("run=%s giving up on posting its commit status: %s", one.run_id, error)
+            log.warning("run=%s giving up on posting its commit status: %s", part.run_id, error)
         return is_given_up
 
 
@@ -338,11 +347,13 @@ def _pending_deployments(parts: list[OpenStatus]) -> dict[str, _DeploymentResult
     `all_deployments`, whereas `deployments` has only those that have begun, ended, paused or asked for approval.
     """
     found: dict[str, _DeploymentResult] = {}
-    for part in (one for one in parts if not one.is_final):
+    for part in parts:
+        if part.is_final:
+            continue
         for environment in _OPEN_DEPLOYMENT.findall(part.posted):
-            standing = part.all_deployments.get(environment)
-            if standing:
-                state, description = state_and_description(standing)
+            inputs = part.all_deployments.get(environment)
+            if inputs:
+                state, description = state_and_description(inputs)
                 found[environment] = _DeploymentResult(state, description, part.run_id)
             else:
                 found[environment] = _DeploymentResult(StatusState.CANCELLED, "was not deployed", part.run_id)
@@ -353,26 +364,26 @@ def _reportable_deployments(parts: list[OpenStatus], *, is_gitlab: bool) -> dict
     """Return the results of the deployments to report now, by environment. A later run replaces an earlier one."""
     found: dict[str, _DeploymentResult] = {}
     for part in parts:
-        for environment, standing in part.deployments.items():
-            state, description = state_and_description(standing)
-            fails_check = state is StatusState.FAILURE and not standing.may_fail
+        for environment, inputs in part.deployments.items():
+            state, description = state_and_description(inputs)
+            fails_check = state is StatusState.FAILURE and not inputs.may_fail
             if not is_gitlab or state is StatusState.SUCCESS or fails_check:
                 found[environment] = _DeploymentResult(state, description, part.run_id)
     return found
 
 
-def _has_untried_status(batch: list[_Due]) -> bool:
+def _has_untried_status(batch: list[_Report]) -> bool:
     """Return whether a batch has something to send that is not just the retry of a failed post."""
-    unposted = [due for due in batch if not due.is_posted]
-    return any(not part.problem for due in unposted for part in due.parts)
+    unposted = [report for report in batch if not report.is_posted]
+    return any(not part.problem for report in unposted for part in report.parts)
 
 
-def _is_held_back(due: _Due, refusal: PistageError) -> bool:
-    """Return whether `due` must not be sent, now that another status of its commit has failed with `refusal`.
+def _is_held_back(report: _Report, refusal: PistageError) -> bool:
+    """Return whether `report` must not be sent, now that another status of its commit has failed with `refusal`.
 
     A success could turn the commit green although the other status is missing. After a denial, sending is pointless.
     """
-    return due.status.state is StatusState.SUCCESS or _is_denial(refusal)
+    return report.check.state is StatusState.SUCCESS or _is_denial(refusal)
 
 
 def _is_outage(error: PistageError) -> bool:
@@ -385,17 +396,17 @@ def _is_denial(error: PistageError) -> bool:
     return isinstance(error, ForgeRefusalError) and error.status in {401, 403, 404}
 
 
-def _must_announce_last(due: list[_Due]) -> bool:
+def _must_announce_last(reports: list[_Report]) -> bool:
     """Return whether a "pending" commit status is needed to stop a commit from turning green too early.
 
-    `due` lists the statuses that are about to be posted for the commit, one at a time. If all are successes, the first
+    `reports` have the checks that are about to be posted for the commit, one at a time. If all are successes, the first
     alone could turn the commit green before the rest have arrived. To prevent that, the caller first posts the last
-    status of the list as pending.
+    check of the list as pending.
     """
     # Successes are sorted last, so all are successes if the first is one.
-    if len(due) < 2 or due[0].status.state is not StatusState.SUCCESS:
+    if len(reports) < 2 or reports[0].check.state is not StatusState.SUCCESS:
         return False
-    is_last_already_pending = any(one.posted.startswith(_UNDER_WAY) for one in due[-1].parts)
+    is_last_already_pending = any(part.posted.startswith(_UNDER_WAY) for part in reports[-1].parts)
     return not is_last_already_pending
 
 
@@ -408,9 +419,9 @@ def _needs_posting(status: OpenStatus) -> bool:
     return not status.is_final or bool(status.problem and status.is_at_head)
 
 
-def _has_open_part(batch: list[_Due]) -> bool:
+def _has_open_part(batch: list[_Report]) -> bool:
     """Return whether a batch has a run that is not final.
 
     Only such a batch is posted. So a status that was given up is sent again only along with another one of its commit.
     """
-    return any(not part.is_final for due in batch for part in due.parts)
+    return any(not part.is_final for report in batch for part in report.parts)

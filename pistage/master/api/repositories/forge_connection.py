@@ -1,18 +1,14 @@
-"""Turns a request to add or reconnect a Git provider into the settings and credentials to store.
+"""Turns a request to add or reconnect a Git provider ("forge") into the settings and credentials to store.
 
-`known` is the provider that is stored under the request's name, if any. `same` is that provider too, but only if the
-request is for the same server: at the same URL, or at a new URL after a move that the user has confirmed with `--move`.
-Settings carry over only from `same`. Stored credentials are never sent to a new URL of the provider.
+If a provider is already stored under the request's name, the request is one of three things:
+
+- A reconnection: it names the same server at the same URL. Settings that it does not replace carry over.
+- A move: it names the same server at a new URL, which the user has confirmed with `--move`. Settings carry over too,
+  but stored credentials are never sent to the new URL.
+- A replacement: it names another server. Nothing carries over.
 
 A provider's `login` lets users log in to Pistage with their accounts there, through an OAuth application. Its `groups`
-map the provider's organizations and teams to roles. A login without groups is stored, but turned off. "App" means a
-GitHub App. The masters' setting `sso` is a separate way to log in, which may use the same server.
-
-`sent.login` is the login in the request, and `same.login` the stored one. `forge.login` is the one to store: it starts
-as None, then becomes a copy of the stored login, and gets its final value in `_prepare_login`.
-
-The "public URL" is the masters' address, to which the provider sends webhooks and redirects users. A "clone token" is
-a read-only token with which agents clone. Given a Gitea password, Pistage creates it along with the main token.
+map the provider's organizations and teams to roles. A login without groups is stored, but turned off.
 """
 
 from __future__ import annotations
@@ -60,8 +56,8 @@ class ForgeConnection(Mutable):
     remotes: Remotes
     project: str
     name: str
-    sent: ForgeBody
-    forge: Forge
+    sent: ForgeBody  # the request
+    forge: Forge  # starts with the settings in the request, and is completed by `prepare`
     credentials: ForgeCredentials
     is_move: bool = False
     # Stored with a move: user accounts stay linked to the former URL, because the `sso` setting still uses that URL.
@@ -79,38 +75,38 @@ class ForgeConnection(Mutable):
         )
 
     async def prepare(self, known: Forge | None, stack: AsyncExitStack) -> None:
-        """Test the credentials, and update the provider's applications. `stack` undoes creations after an error.
+        """Test the credentials, and update the provider's applications.
 
-        The login to set up is the first of these that exists:
-
-        1. The login in the request.
-        2. After a move, the stored login. It is treated like a requested one, and so is validated before any change.
-        3. The stored login, if it is turned on and the stored credentials can still be decrypted.
-
-        Pistage can create the login's OAuth application itself at Gitea, given the user's password, and at GitLab.
+        `known` is the provider that is stored under this name, if any. `stack` undoes creations after an error.
         """
-        same = await self._find_same_server(known)
-        new_login = self._moved_login(same) if self.sent.login is None else self.sent.login
-        new_groups = new_login.groups if new_login else None
+        predecessor = await self._find_predecessor(known)
+        requested_login = self._requested_login(predecessor)
         # A login needs TLS and a public URL, for example, and only one provider may have one.
-        await self.store.refuse_bad_login(self.project, self.name, self.forge.url, new_groups)
-        creator_at_gitea = None
+        groups = requested_login.groups if requested_login else None
+        await self.store.refuse_bad_login(self.project, self.name, self.forge.url, groups)
+
+        # Try the new credentials.
+        create_at_gitea = None
         async with provider_errors_as_conflict():
             if self.sent.password:
-                creator_at_gitea = await self._create_tokens(stack)
+                create_at_gitea = await self._create_gitea_tokens(stack)
             api = self.remotes.api_of(self.forge, self.credentials)
             await api.check()
-            if self.is_move and same is not None:
-                await self._prepare_move(api, same.url)
+            if self.is_move and predecessor is not None:
+                await self._prepare_move(api, predecessor.url)
         await self._note_expiries(api)
-        if same is not None:
-            await self._keep_stored_settings(same)
-        self.forge = self.store.with_public_url(self.forge)  # records which address the provider is being given
-        login = self._kept_login() if new_login is None else new_login
+
+        if predecessor is not None:
+            await self._inherit_settings(predecessor)
+
+        # Point the OAuth application and the GitHub App's webhook at the masters' address, the "public URL".
+        self.forge = self.store.with_public_url(self.forge)
+        login = self._inherited_login() if requested_login is None else requested_login
         if login is not None:
-            create_application = creator_at_gitea or _creator_at_gitlab(self.forge, api)
-            await self._prepare_login(api, login, same, create_application)
+            create_application = create_at_gitea or _creator_at_gitlab(self.forge, api)
+            await self._prepare_login(api, login, predecessor, create_application)
         await self._configure_app_hook(api)
+
         if known is not None:
             self._warn_of_losses(known)
 
@@ -121,8 +117,8 @@ class ForgeConnection(Mutable):
         warnings += await group_warnings(api, self.sent.login.groups if self.sent.login else ())
         return warnings + await _scope_warnings(api, self.credentials)
 
-    async def _find_same_server(self, known: Forge | None) -> Forge | None:
-        """Return the stored provider, or None if the request names another server. Set `is_move` for a new URL."""
+    async def _find_predecessor(self, known: Forge | None) -> Forge | None:
+        """Return the stored provider for a reconnection or a move, and otherwise None. Set `is_move`."""
         if known is None or known.kind is not self.forge.kind:
             return None
         if known.url == self.forge.url:
@@ -134,14 +130,16 @@ class ForgeConnection(Mutable):
             raise PistageError(Code.CONFLICT, message, hint=hint)
         return known if self.is_move else None
 
-    def _moved_login(self, same: Forge | None) -> ForgeLoginBody | None:
-        """Return the stored login if the provider moves to a new URL, where the login must be set up again."""
-        if self.is_move and same and same.login:
-            return ForgeLoginBody(groups=same.login.groups)
+    def _requested_login(self, predecessor: Forge | None) -> ForgeLoginBody | None:
+        """Return the login in the request. Without one, a move requests the stored login again, at the new URL."""
+        if self.sent.login is not None:
+            return self.sent.login
+        if self.is_move and predecessor and predecessor.login:
+            return ForgeLoginBody(groups=predecessor.login.groups)
         return None
 
-    def _kept_login(self) -> ForgeLoginBody | None:
-        """Return the login that `_keep_stored_settings` has copied to `forge`, if it is turned on."""
+    def _inherited_login(self) -> ForgeLoginBody | None:
+        """Return the login that `_inherit_settings` has copied to `forge`, if it is turned on."""
         if self.forge.login and has_login(self.forge):
             return ForgeLoginBody(groups=self.forge.login.groups)
         return None
@@ -152,7 +150,7 @@ class ForgeConnection(Mutable):
         return [one for one in stored if one.settings.forge == self.name]
 
     async def _prepare_move(self, api: ForgeApi, former_url: str) -> None:
-        """Refuse a move to another server, and decide whether the logins of the `sso` setting follow."""
+        """Refuse a move to another server, and decide whether the masters' own single sign-on (`sso`) follows."""
         await same_server.refuse_other_repositories(api, self.forge.url, await self._load_repositories())
         async with self.store.replica.reader.single() as snapshot:
             accounts = await forge_queries.accounts_at(snapshot, former_url, same_server.ACCOUNTS_COMPARED)
@@ -168,8 +166,11 @@ class ForgeConnection(Mutable):
         else:
             self.warnings.append(f"users cannot log in until the masters' setting sso.issuer names {self.forge.url}")
 
-    async def _create_tokens(self, stack: AsyncExitStack) -> CreateApplication:
-        """Create tokens with the request's Gitea password. Return a function that creates an OAuth application."""
+    async def _create_gitea_tokens(self, stack: AsyncExitStack) -> CreateApplication:
+        """Use the request's Gitea password to create the main token, and a read-only one with which agents clone.
+
+        Return a function that creates an OAuth application.
+        """
         from pistage.master.repositories.forges.gitea_account import GiteaAccount  # noqa: PLC0415 - rarely needed
 
         account = GiteaAccount(self.remotes.session, self.forge, self.sent.username, self.sent.password)
@@ -185,50 +186,47 @@ class ForgeConnection(Mutable):
         if replica.command_version >= versions.TOKEN_EXPIRY_SINCE:  # older masters cannot store the expiry times
             self.forge = forge_with_expiries
 
-    async def _keep_stored_settings(self, same: Forge) -> None:
+    async def _inherit_settings(self, predecessor: Forge) -> None:
         """Copy the stored settings that new credentials do not replace.
 
-        These are the patterns of followed repositories, the login and, if the App is the same, its webhook and its
-        installation page. If the stored credentials cannot be decrypted, only the patterns are copied.
+        These are the patterns of followed repositories, the login and, if the GitHub App is the same, its webhook and
+        its installation page. If the stored credentials cannot be decrypted, only the patterns are copied.
 
         After a move, the client secret is dropped, because a login would send it to the new URL. The webhook's secret
         stays, to verify incoming webhooks. `_configure_app_hook` does not send it to the new URL.
         """
-        self.forge = replace(self.forge, followed=same.followed)
+        self.forge = replace(self.forge, followed=predecessor.followed)
         try:
             stored = (await self.remotes.load_forge(self.project, self.name)).credentials
         except PistageError:  # credentials whose cluster key is lost must be replaceable
             return
-        self.forge = replace(self.forge, login=same.login)
+        self.forge = replace(self.forge, login=predecessor.login)
         if not self.is_move:
             self.credentials = replace(self.credentials, client_secret=stored.client_secret)
-        if self.forge.app_id == same.app_id:  # the same App, or none before and after
+        if self.forge.app_id == predecessor.app_id:  # the same App, or none before and after
             self.forge = replace(
                 self.forge,
-                install_url=same.install_url.replace(same.url, self.forge.url, 1),
-                hook_url=same.hook_url,
-                is_hook_confirmed=same.is_hook_confirmed,
+                install_url=predecessor.install_url.replace(predecessor.url, self.forge.url, 1),
+                hook_url=predecessor.hook_url,
+                is_hook_confirmed=predecessor.is_hook_confirmed,
             )
             self.credentials = replace(self.credentials, hook_secret=stored.hook_secret)
 
     async def _prepare_login(
-        self, api: ForgeApi, login: ForgeLoginBody, same: Forge | None, create: CreateApplication | None
+        self, api: ForgeApi, login: ForgeLoginBody, predecessor: Forge | None, create: CreateApplication | None
     ) -> None:
-        """Check `login` against the provider, and add it to `forge` and `credentials`.
+        """Check `login` against the provider, and store it in `forge` and `credentials` in place of an inherited one.
 
-        Until `with_login` replaces it, `self.forge.login` is the stored login that `_keep_stored_settings` has copied.
+        `create` makes an OAuth application, if Pistage can do that at this provider.
         """
-        if self.sent.login is None and self.forge.login and not self.is_move:  # the stored login is unchanged
-            ids = self.forge.login.organization_ids
-        else:  # the login is new or has moved, or it was not kept because its client secret is unreadable
-            # Reuse the IDs that are stored for this server. Without `same`, `self.forge` has none, so all are fetched.
-            ids = await fetch_organization_ids(api, login.groups, known=same or self.forge)
+        has_inherited_login = self.forge.login is not None
+        ids = await self._organization_ids(api, login, predecessor)
         setup = LoginSetup(
             probe=LoginProbe(self.remotes.session, self.forge),
             forge=self.forge,
             credentials=self.credentials,
             public_url=self.store.settings.public_url,
-            former_public_url=public_url_known_to(same) if same else "",
+            former_public_url=public_url_known_to(predecessor) if predecessor else "",
         )
         is_turned_on = bool(login.groups)
         if is_turned_on and setup.public_url:
@@ -236,14 +234,9 @@ class ForgeConnection(Mutable):
             async with provider_errors_as_conflict():
                 # Tests the OAuth application. If `create` replaces a missing or broken one, `login` gets the new one.
                 login = await setup.with_application(login, create)
-        has_moved_login = self.is_move and self.forge.login is not None
-        if has_moved_login and not login.client_secret:
-            # The stored client secret was dropped, and nothing has replaced it. That is an error if the login is turned
-            # on. A login that is turned off is simply removed.
-            if login.groups:
-                message = "the login's stored client secret is not sent to a new address"
-                raise PistageError(Code.INVALID, message, hint="enter it again under Replace tokens in the console")
-            self.forge = replace(self.forge, login=None)
+        has_lost_client_secret = self.is_move and has_inherited_login and not login.client_secret
+        if has_lost_client_secret:
+            self._remove_login_if_turned_off(login)
             return
         self.forge, self.credentials = with_login(self.forge, self.credentials, login, ids)
         self.warnings += setup.warnings
@@ -251,6 +244,23 @@ class ForgeConnection(Mutable):
         # and the provider does not report redirect URIs. The login is then shown as broken until somebody logs in.
         if setup.has_wrong_address or setup.is_address_in_doubt:
             self.forge = self.store.with_redirect_problem(self.forge)
+
+    async def _organization_ids(
+        self, api: ForgeApi, login: ForgeLoginBody, predecessor: Forge | None
+    ) -> dict[str, str]:
+        """Return the IDs of the organizations in the groups of `login`, by name."""
+        inherited = self.forge.login
+        if inherited and self.sent.login is None and not self.is_move:  # the login is unchanged
+            return inherited.organization_ids
+        # Without a predecessor, `self.forge` has no stored IDs, so all are fetched.
+        return await fetch_organization_ids(api, login.groups, known=predecessor or self.forge)
+
+    def _remove_login_if_turned_off(self, login: ForgeLoginBody) -> None:
+        """Remove a login that a move has left without a client secret. Refuse the move if the login is turned on."""
+        if login.groups:
+            message = "the login's stored client secret is not sent to a new address"
+            raise PistageError(Code.INVALID, message, hint="enter it again under Replace tokens in the console")
+        self.forge = replace(self.forge, login=None)
 
     async def _configure_app_hook(self, api: ForgeApi) -> None:
         """Point the App's webhook, if it has one, at this cluster's current public URL."""
@@ -355,18 +365,7 @@ def _required_version(sent: ForgeBody) -> int:
 
 def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
     kind = ForgeKind(sent.kind)
-    is_app = bool(sent.app_id or sent.app_key)
-    if is_app and kind is not ForgeKind.GITHUB:
-        raise PistageError(Code.INVALID, "only GitHub has Apps", hint="give a token")
-    if sent.username or sent.password:
-        is_gitea_login = kind is ForgeKind.GITEA and sent.username and sent.password
-        if not is_gitea_login or sent.token or sent.clone_token:
-            raise PistageError(Code.INVALID, "expected either tokens, or on Gitea a user name and a password")
-    else:
-        has_only_token = sent.token and not is_app
-        has_only_app = sent.app_id and sent.app_key and not sent.token
-        if not (has_only_token or has_only_app):
-            raise PistageError(Code.INVALID, "expected either a token, or the id and the key of a GitHub App")
+    _refuse_unless_one_credential(sent, kind)
     forge = Forge(
         kind=kind,
         url=checked_url(sent.url),
@@ -375,6 +374,22 @@ def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
         has_clone_token=bool(sent.clone_token or sent.password),
     )
     return forge, ForgeCredentials(token=sent.token, app_key=sent.app_key, clone_token=sent.clone_token)
+
+
+def _refuse_unless_one_credential(sent: ForgeBody, kind: ForgeKind) -> None:
+    """Check that the request has exactly one of: a token, a GitHub App, or a Gitea user's name and password."""
+    is_app = bool(sent.app_id or sent.app_key)
+    if is_app and kind is not ForgeKind.GITHUB:
+        raise PistageError(Code.INVALID, "only GitHub has Apps", hint="give a token")
+    if sent.username or sent.password:
+        is_gitea_login = kind is ForgeKind.GITEA and sent.username and sent.password
+        if not is_gitea_login or sent.token or sent.clone_token:
+            raise PistageError(Code.INVALID, "expected either tokens, or on Gitea a user name and a password")
+        return
+    has_only_token = sent.token and not is_app
+    has_only_app = sent.app_id and sent.app_key and not sent.token
+    if not (has_only_token or has_only_app):
+        raise PistageError(Code.INVALID, "expected either a token, or the id and the key of a GitHub App")
 
 
 def _creator_at_gitlab(forge: Forge, api: ForgeApi) -> CreateApplication | None:

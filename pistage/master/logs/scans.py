@@ -11,9 +11,7 @@ work in four ways:
   full speed.
 - A slow daily "full check" (`check_all`) finds the rest. `check_recent` does the other three.
 
-Runs are visited in pages. A "position" is a cursor between two pages, and the page "before" it has older runs. The
-empty position "" has two meanings: passed to a function, it means "start at the newest run", and returned by a
-function, it means "no page is left".
+Runs are visited in pages. A "position" is a cursor between two pages, and the page "before" it has older runs.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ import json
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.errors import PistageError
 from pistage.master.state.database import Reader
@@ -41,8 +39,8 @@ _FULL_EVERY_S: Final = 86_400.0
 # they must cost much less than an idle master's 0.2% of a core.
 _SHARE: Final = 0.0002
 _RETRY_S: Final = 300.0
-#: `step(position, limit)` works on one page: up to `limit` runs before `position`. It returns the next position, and
-#: whether the page was part of a backlog.
+#: `step(position, limit)` works on one page: up to `limit` runs before `position`. The position "" starts at the newest
+#: run. It returns the fields of a `_PageResult`.
 ScanStep = Callable[[str, int], Awaitable[tuple[str, bool]]]
 #: `oldest(count)` returns the position of the page with the `count` oldest runs, or "" if all runs fit in that page.
 FindOldest = Callable[[int], Awaitable[str]]
@@ -51,6 +49,17 @@ FindOldest = Callable[[int], Awaitable[str]]
 def is_backlog(work_count: int, page_runs: int) -> bool:
     """Return whether so many runs of a page needed work that the next page probably needs some too."""
     return 4 * work_count >= max(1, page_runs)  # at least a quarter of them
+
+
+class _PageResult(NamedTuple):
+    """What the work on one page has shown."""
+
+    next_position: str  # "" if no page is left
+    is_backlog: bool
+
+    @property
+    def is_last(self) -> bool:
+        return not self.next_position
 
 
 class LogScan:
@@ -73,7 +82,8 @@ class LogScan:
     ) -> None:
         self._file = MasterPath.CHECKS.within(logs.parent) / name
         self._step = step
-        self._oldest = oldest  # None once the oldest runs need no check
+        self._oldest_finder = oldest
+        self._is_oldest_checked = False
         self._on_pass = on_pass
         self._catch_up_position: str | None = None  # None unless the scan is catching up; "" is the newest run
         self._lock = asyncio.Lock()  # the two checks must not work on the same run at once
@@ -97,11 +107,11 @@ class LogScan:
 
         async def check_page(before: str) -> str:
             nonlocal is_in_backlog
-            following, is_in_backlog = await self._page(before, _PAGE_MAX)
-            was_last_page = not following
-            if was_last_page and self._on_pass is not None:
+            page = await self._work_on_page(before, _PAGE_MAX)
+            is_in_backlog = page.is_backlog
+            if page.is_last and self._on_pass is not None:
                 await self._on_pass()
-            return following
+            return page.next_position
 
         while True:
             await asyncio.sleep(check.due_in_s)
@@ -116,38 +126,36 @@ class LogScan:
 
     async def _check_oldest_once(self, before: str) -> None:
         """Check the oldest runs. If they are a backlog, prepare to catch up from the position `before`."""
-        if self._oldest is None:  # already done, or not wanted for this scan
+        if self._oldest_finder is None or self._is_oldest_checked:
             return
-        if position := await self._oldest(_FIRST_PAGE):
-            _, is_in_backlog = await self._page(position, _FIRST_PAGE)
-            self._catch_up_position = before if is_in_backlog else None
-        self._oldest = None
+        if position := await self._oldest_finder(_FIRST_PAGE):
+            page = await self._work_on_page(position, _FIRST_PAGE)
+            self._catch_up_position = before if page.is_backlog else None
+        self._is_oldest_checked = True
 
     async def _catch_up(self) -> None:
         """Go through all runs if `_check_oldest_once` found a backlog. After an error, the next call continues."""
         while self._catch_up_position is not None:
-            following, _ = await self._page(self._catch_up_position, _PAGE_MAX)
-            was_last_page = not following
-            self._catch_up_position = None if was_last_page else following
+            page = await self._work_on_page(self._catch_up_position, _PAGE_MAX)
+            self._catch_up_position = None if page.is_last else page.next_position
 
     async def _follow_backlog(self, position: str) -> None:
         """Work through pages from `position` until one is not part of a backlog. Save the progress for a restart."""
         limit = _FIRST_PAGE
         while True:
-            following, is_in_backlog = await self._page(position, limit)
+            page = await self._work_on_page(position, limit)
             self._backlogs.items.discard(position)
-            continues = is_in_backlog and bool(following)
-            if continues:
-                self._backlogs.items.add(following)
-            await self._backlogs.save()
-            if not continues:
+            if page.is_last or not page.is_backlog:
+                await self._backlogs.save()
                 return
-            position = following
+            position = page.next_position
+            self._backlogs.items.add(position)
+            await self._backlogs.save()
             limit = min(2 * limit, _PAGE_MAX)
 
-    async def _page(self, before: str, limit: int) -> tuple[str, bool]:
+    async def _work_on_page(self, before: str, limit: int) -> _PageResult:
         async with self._lock:
-            return await self._step(before, limit)
+            return _PageResult(*await self._step(before, limit))
 
 
 class RunScan(LogScan):
@@ -172,7 +180,7 @@ class RunScan(LogScan):
         super().__init__(logs, name, self._visit_page, oldest=oldest, on_pass=on_pass)
         self._reader = reader
         self._visit = visit
-        self._list = log_scan_queries.dropped_runs if is_of_dropped else log_scan_queries.retained_runs
+        self._list_runs = log_scan_queries.dropped_runs if is_of_dropped else log_scan_queries.retained_runs
         self._marked = _SavedSet(self._file.with_name(f"{name}.marked"))
 
     def mark(self, run_ids: Iterable[str]) -> None:
@@ -188,24 +196,26 @@ class RunScan(LogScan):
         try:
             await super().check_recent(before)
             for start in range(0, len(marked), _PAGE_MAX):
-                page = marked[start : start + _PAGE_MAX]
-                self._marked.items.difference_update(page)
-                try:
-                    async with self._lock:
-                        await self._visit(page)
-                except BaseException:
-                    self.mark(page)
-                    raise
+                await self._visit_marked(marked[start : start + _PAGE_MAX])
         finally:
             await self._marked.save()
 
+    async def _visit_marked(self, run_ids: list[str]) -> None:
+        self._marked.items.difference_update(run_ids)  # before the visit, which may mark them again
+        try:
+            async with self._lock:
+                await self._visit(run_ids)
+        except BaseException:
+            self.mark(run_ids)
+            raise
+
     async def _visit_page(self, before: str, limit: int) -> tuple[str, bool]:
         async with self._reader().single() as snapshot:
-            run_ids, following = await self._list(snapshot, before, limit)
+            run_ids, next_position = await self._list_runs(snapshot, before, limit)
         if not run_ids:
-            return following, False
+            return next_position, False
         work_count = await self._visit(run_ids)
-        return following, is_backlog(work_count, len(run_ids))
+        return next_position, is_backlog(work_count, len(run_ids))
 
     async def _find_oldest(self, count: int) -> str:
         async with self._reader().single() as snapshot:

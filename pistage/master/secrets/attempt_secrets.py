@@ -5,9 +5,9 @@ An attempt receives only the secrets that its steps use. `secrets_for` checks, i
 1. The agent holds the attempt, and a cancelled attempt still has time for cleanup.
 2. The run's repository is still the one that was added.
 3. No debug shell can expose the secrets (`shell_rule`).
-4. The task may have its identity tokens (`id_token_claims`) and provider tokens (`provider_tokens`).
+4. The task may have its identity tokens (`id_token_claims`), and tokens for its Git provider (`provider_tokens`).
 5. An approved task is still as it was approved (`guarded_code`).
-6. Each stored secret exists, and the task meets all its restrictions (docs/reference/secrets.md).
+6. Each stored secret exists, and the task meets all restrictions of its `SecretRule` (docs/reference/secrets.md).
 
 Three functions apply the same rules at other times:
 
@@ -15,13 +15,8 @@ Three functions apply the same rules at other times:
 - `refuse_unless_for_task`: before a task is assigned to an agent.
 - `refuse_unless_for_attempt`: when a running attempt asks for one more secret, such as the login for an image push.
 
-A "provider token" is a token for the Git provider's API. Throughout, `row` describes a task and its run,
-and `target` is the environment that the task deploys to, if any. `row["spec"]` is the task as JSON, and `row["late"]`
-holds the values of its runtime expressions. A "use" is one step's request for one secret. A "bound" secret is one
-that is restricted to certain repositories, branches, actions or agents, and its `SecretRule` holds the restrictions.
-
-A secret is stored under the name that steps use, with one exception (`stored_name_of`): if a repository has no GitHub
-App, a request such as "provider_token:contents=write" gets the stored secret `STORED_PROVIDER_TOKEN`.
+A "use" is one step's request for one secret. Throughout, `row` describes a task and its run, and `target` is the
+environment that the task deploys to, if any.
 """
 
 from __future__ import annotations
@@ -35,32 +30,29 @@ from typing import Any, Final
 from pistage import wire
 from pistage.core import codec
 from pistage.core.approvals import ApprovalTerms, describe_secret_requirement
-from pistage.core.demand import constraint_text, is_met
 from pistage.core.machine.repositories.rows import RepositoryStanding
-from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import (
     ID_TOKEN,
     KEPT_PASSWORD,
     SECRET_GIVEN,
-    STORED_PROVIDER_TOKEN,
     SecretRule,
     secret_uses_of,
     stored_name_of,
 )
 from pistage.errors import Code, PistageError
-from pistage.master.secrets import environment_grants, guarded_code, repository_grants, shell_rule
+from pistage.master.secrets import agent_grants, environment_grants, guarded_code, repository_grants, shell_rule
 from pistage.master.secrets.environment_grants import DeploymentTarget
 from pistage.master.secrets.guarded_code import hint_for_code
 from pistage.master.secrets.id_token_claims import load_claims
 from pistage.master.secrets.id_tokens import IdTokenSigner
+from pistage.master.secrets.missing_secrets import lost_password, missing_secret
 from pistage.master.secrets.provider_tokens import tokens_to_create
 from pistage.master.secrets.repository_grants import how_to_run_trusted
 from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries, secret_queries
-from pistage.remedies import Remedy
 from pistage.value import Frozen, Hidden, replace
 from pistage.wire.git import PROVIDER_OUTAGE
 from pistage.wire.secrets import SecretsRequest
@@ -107,7 +99,8 @@ async def secrets_for(
     row = await attempt_queries.requesting_attempt(snapshot, request, agent_id)
     _refuse_if_out_of_time(row)
     task = json.loads(row["spec"])
-    uses = [use for use in secret_uses_of(task, row["late"]) if only is None or use.name == only]
+    runtime_values = row["late"]  # they decide which steps are skipped, and so use no secret
+    uses = [use for use in secret_uses_of(task, runtime_values) if only is None or use.name == only]
     if uses:
         _refuse_unless_same_repository(row)
     target = await environment_grants.load_target(snapshot, row) if task.get("deploys") else None
@@ -126,14 +119,14 @@ async def secrets_for(
         await guarded_code.refuse_unless_as_approved(snapshot, row)
     for password in passwords:
         if password not in stored:
-            raise _lost_password()
+            raise lost_password()
         values[password] = stored[password].value.decode()
     places: dict[str, str] = {}
     for use in stored_uses:
         name = stored_name_of(use.name)
         secret = stored.get(name)
         if secret is None:
-            raise _missing(row, target, name)
+            raise missing_secret(row, target, name)
         await _refuse_unless_allowed(snapshot, row, target, replace(use, name=name), secret.rule)
         if secret.rule.source:  # the value is in an external store
             places[use.name] = secret.rule.source
@@ -194,7 +187,7 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
     stored = await secret_queries.sealed(snapshot, row["project"], _stored_names(uses) + passwords, row)
     rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, one["rule"]) for name, one in stored.items()}
     if any(password not in rules for password in passwords):
-        raise _lost_password()
+        raise lost_password()
 
     approvers: tuple[str, ...] = ()
     target = await environment_grants.load_target(snapshot, row)
@@ -242,15 +235,15 @@ async def _load_uses_of_jobs(
     and `own_values` are those of the task.
     """
     values_of_pending = await attempt_queries.runtime_values_of_jobs(snapshot, run_id, position)
-    values_of_jobs: Sequence[str | None] = values_of_pending or [own_values]
-    if task.get("variants"):  # the jobs have different plans
-        plans = await attempt_queries.plans_of_jobs(snapshot, run_id, position)
-        jobs = [(json.loads(spec), values) for spec, values in plans]
-    else:
-        jobs = [(task, values) for values in values_of_jobs]
     uses: list[StepSecret] = []
-    for job, values in jobs:
-        uses += secret_uses_of(job, values)
+    if task.get("variants"):  # the jobs have different plans
+        for spec, runtime_values in await attempt_queries.plans_of_jobs(snapshot, run_id, position):
+            uses += secret_uses_of(json.loads(spec), runtime_values)
+    elif values_of_pending:
+        for job_values in values_of_pending:
+            uses += secret_uses_of(task, job_values)
+    else:
+        uses += secret_uses_of(task, own_values)
     return list(dict.fromkeys(uses))
 
 
@@ -273,7 +266,7 @@ async def _refuse_unless_usable(
         if use.name.startswith(ID_TOKEN):
             await load_claims(snapshot, row, target, use)  # raises if the task may not have the token
         elif use.name not in rules:
-            raise _missing(row, target, use.name)
+            raise missing_secret(row, target, use.name)
         else:
             rule_for_any_agent = replace(rules[use.name], agents=())
             await _refuse_unless_allowed(snapshot, row, target, use, rule_for_any_agent)
@@ -319,7 +312,7 @@ async def _refuse_unless_allowed(
         reason = f"the secret {use.name!r} is not for runs that are marked untrusted"
         raise PistageError(Code.FORBIDDEN, reason, hint=how_to_run_trusted(row))
     if rule.agents:
-        _refuse_unless_labelled(use.name, rule, row)
+        agent_grants.refuse_unless_labelled(row, use.name, rule)
     if rule.actions:
         _refuse_unless_asked_by(rule.actions, use, await actions_requesting(snapshot, row, use))
     # A restricted secret is denied if action code that no admin has reviewed can influence the task.
@@ -344,30 +337,6 @@ async def _refuse_unless_of_environment(
     await environment_grants.refuse_unless_owned(snapshot, row, target, name, rule)
 
 
-def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
-    """Check that the attempt's agent has the labels that the secret requires."""
-    # `row["info"]` is what the agent says about itself. `row["granted"]` has the labels of its join token, if any.
-    labels = codec.from_json(AgentInfo, row["info"]).labels
-    # An agent reports its own labels, so they prove nothing. If it has joined with a join token, that token must also
-    # have granted the label.
-    has_join_token = row["granted"] is not None
-    granted = json.loads(row["granted"]) if has_join_token else labels
-    for constraint in rule.agents:
-        if not (is_met(constraint, labels) and is_met(constraint, granted)):
-            wanted = constraint_text(constraint)
-            reason = f"the secret {name!r} is only for agents with {wanted}, which {row['agent_name']} does not have"
-            raise PistageError(Code.FORBIDDEN, reason, hint=f"make the task require such an agent: agent: {wanted!r}")
-    # `row["asker"]` is the `agent_id` that was passed to `secrets_for`. It is None if the request itself was not made
-    # with an agent's own credential.
-    uses_cluster_token = not has_join_token or row["asker"] is None
-    if row["is_strict"] and uses_cluster_token:
-        reason = (
-            f"project {row['project']} is strict, so the secret {name!r} needs labels that a join token granted,"
-            f" and {row['agent_name']} authenticates with the cluster token"
-        )
-        raise PistageError(Code.FORBIDDEN, reason, hint="let the agent join with `pistage agent token --label …`")
-
-
 def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, is_current: Mapping[str, bool]) -> None:
     """Check that the current version of one of `actions` requests the secret.
 
@@ -390,35 +359,13 @@ def _is_stored(use: StepSecret, provider_tokens: Sequence[str]) -> bool:
 
 
 def _stored_names(uses: Sequence[StepSecret]) -> list[str]:
+    """Return the names under which the secrets are stored.
+
+    They differ from those in `uses` only for provider tokens, which one stored secret replaces without a GitHub App.
+    """
     return [stored_name_of(use.name) for use in uses]
 
 
 def _passwords_of(task: Mapping[str, Any]) -> list[str]:
     """Return the names under which the registry passwords of a task are stored."""
     return [auth["password"] for auth in auths_in(task) if auth["password"].startswith(KEPT_PASSWORD)]
-
-
-def _lost_password() -> PistageError:
-    hint = "submit the pipeline again, with the password"
-    return PistageError(Code.NOT_FOUND, "the registry password is no longer stored", hint=hint)
-
-
-def _missing(row: Row, target: DeploymentTarget | None, name: str) -> PistageError:
-    remedy = _how_to_add(row, target, name)
-    if name == STORED_PROVIDER_TOKEN:
-        reason = f"only a repository with a GitHub App gets short-lived tokens, and there is no secret {name!r}"
-        hint = f"create an access token at the Git provider, and {remedy.hint}"
-        return PistageError(Code.NOT_FOUND, reason, hint=hint, remedy=remedy)
-    reason = f"there is no secret {name!r}"
-    if row["is_untrusted"] and row["is_strict"]:  # it would not get the new secret either
-        return PistageError(Code.NOT_FOUND, reason, hint=how_to_run_trusted(row))
-    return PistageError(Code.NOT_FOUND, reason, remedy=remedy)
-
-
-def _how_to_add(row: Row, target: DeploymentTarget | None, name: str) -> Remedy:
-    """Return the remedy that adds a missing secret, with the binding that a strict project requires."""
-    if not (row["is_strict"] and row["has_repository"]):
-        return repository_grants.how_to_add(name)
-    # Suggest binding it to the task's environment only if that is restricted to certain repositories.
-    environment = target.name if target is not None and target.rule.repositories else ""
-    return repository_grants.how_to_add(name, row["repository"], environment)

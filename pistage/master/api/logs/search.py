@@ -39,7 +39,7 @@ from pistage.value import Frozen, Mutable, replace
 # is small because these runs share one timeout. After an election, a run of 30 tasks takes about 30 ms.
 _RUNS_AT_ONCE: Final = 8
 #: Tolerance for clock skew on agents: log timestamps may be earlier or later than the times of their run.
-_CLOCKS_MS: Final = 3_600_000
+_CLOCK_SKEW_MS: Final = 3_600_000
 _UNTIL_MAX_MS: Final = 1 << 53  # later than any real time, but far below the largest integer that SQLite stores
 _FROM_NEWEST_RUN: Final = ""  # in place of a run id, in the cursor of the first page
 # RUN_ID[.LINE[.SENT]]; see `_Cursor`.
@@ -73,7 +73,7 @@ class _SearchedRun(Frozen, kw_only=False):
     number: int
 
     @property
-    def pairs(self) -> str:
+    def json_fields(self) -> str:
         """Return the run's id, name and number as a JSON fragment without braces.
 
         It is inserted into each search result to show which run the matching line is from.
@@ -132,21 +132,21 @@ class SearchHandlers(Mutable, kw_only=False):
             await sender.begin()
             try:
                 search = _Search(self.output_context, self.readers, sender, options)
-                await search.run(self._runs(request, options, cursor.run_id), cursor)
+                await search.run(self._pages_of_runs(request, options, cursor.run_id), cursor)
                 return await sender.end()
             except PistageError as refusal:  # abort, so that the client knows the response is incomplete
                 request.protocol.force_close()
                 raise ConnectionError(str(refusal)) from None
 
-    async def _runs(
+    async def _pages_of_runs(
         self, request: web.Request, options: LogRequestOptions, newest: str
     ) -> AsyncGenerator[list[_SearchedRun], None]:
         """Yield pages of runs to search, starting at the run `newest` and going back in time."""
         project = self.callers.project_of(request)
         state = request.query.get("state")
         name = request.query.get("name")
-        until = min(options.query.until, _UNTIL_MAX_MS) + _CLOCKS_MS
-        since = options.query.since - _CLOCKS_MS
+        until = min(options.query.until, _UNTIL_MAX_MS) + _CLOCK_SKEW_MS
+        since = options.query.since - _CLOCK_SKEW_MS
         # `before` is an exclusive bound. "~" sorts after every character of an id, so this includes the run `newest`,
         # or every run if `newest` is `_FROM_NEWEST_RUN`.
         before = newest + "~"
@@ -179,7 +179,7 @@ class _Search:
         self._resources = resources
         self._sender = sender
         self._options = options
-        self._left = options.limit
+        self._lines_left = options.limit
         self._searched_runs = 0
         self._deadline = time.monotonic() + limits.SEARCH_S
 
@@ -194,7 +194,7 @@ class _Search:
         """Search until the limit or the deadline, and return where to continue. Return None after the last run."""
         async for runs in pages:
             if not self._options.is_stale:
-                await self._compare(runs)
+                await self._fetch_missing_logs(runs)
             for run in runs:
                 start = cursor if run.id == cursor.run_id else _Cursor(run.id)
                 if self._is_done():
@@ -206,33 +206,27 @@ class _Search:
 
     def _is_done(self) -> bool:
         # Search at least one run, so that repeated requests always make progress.
-        return not self._left or (self._searched_runs > 0 and time.monotonic() > self._deadline)
+        return not self._lines_left or (self._searched_runs > 0 and time.monotonic() > self._deadline)
 
-    async def _compare(self, runs: list[_SearchedRun]) -> None:
-        """Bring this master's copy of the logs of `runs` up to date before they are searched, by fetching any missing
-        parts from other masters.
-
-        The runs are handled concurrently.
-        """
+    async def _fetch_missing_logs(self, runs: list[_SearchedRun]) -> None:
+        """Complete this master's copy of the logs of `runs` from the other masters, for all runs concurrently."""
         async with asyncio.TaskGroup() as group:
             for run in runs:
-                group.create_task(self._compare_run(run.id))
+                group.create_task(self._fetch_missing_logs_of(run.id))
 
-    async def _compare_run(self, run_id: str) -> None:
+    async def _fetch_missing_logs_of(self, run_id: str) -> None:
         with contextlib.suppress(PistageError):  # reading the run raises the error again
             await self._context.replication.readable(run_id)
 
-    async def _search_run(self, run: _SearchedRun, at: _Cursor) -> _Cursor | None:
-        """Search one run's logs from the position `at`, and send the matching lines to the client.
+    async def _search_run(self, run: _SearchedRun, start: _Cursor) -> _Cursor | None:
+        """Search one run's logs from `start`, and send the matching lines to the client.
 
         Return the position at which the next request must continue, or None if the whole run was searched.
         """
-        # An earlier response has sent `at.sent` parts of the first line. They are found again and skipped below, so
-        # the limit is raised by their number.
-        to_skip = at.sent
-        options = replace(self._options, offset=at.line, limit=self._left + to_skip)
+        # An earlier response has sent `start.sent` parts of the first line. They are found again and then skipped.
+        options = replace(self._options, offset=start.line, limit=self._lines_left + start.sent)
         selection = StreamSelection(run.id, [run.id], options.query)
-        live = LiveRunStatus(
+        status = LiveRunStatus(
             context=self._context,
             files=self._resources.files,
             sender=self._sender,
@@ -240,33 +234,40 @@ class _Search:
             includes_kept=False,
             has_gaps=False,
         )
-        await live.update_attempts(selection)
-        answer = LogResponse(options, selection, resources=self._resources, live=live, sender=self._sender)
-        writer = LineWriter(options, selection, self._resources.files, self._sender, more=run.pairs)
+        await status.update_attempts(selection)
+        matches = LogResponse(options, selection, resources=self._resources, live=status, sender=self._sender)
+        writer = LineWriter(options, selection, self._resources.files, self._sender, more=run.json_fields)
         self._searched_runs += 1
         try:
-            await answer.prepare()
-            async with aclosing(answer.lines()) as found:
-                async for lines in found:
-                    for one in lines:
-                        assert isinstance(one, LineSpan), "a search returns no gaps"
-                        if to_skip and one.number == options.offset:
-                            to_skip -= 1
-                            continue
-                        await writer.line(one)
-                        self._left -= 1
-                        at = at.after_sending(one.number)
-                        if not self._left:
-                            break
-                    await self._sender.flush()
-                    if not self._left or time.monotonic() > self._deadline:
-                        # Continue from the last match, or from where the search has got to if that is further.
-                        return at if at.line >= answer.next_line else _Cursor(run.id, answer.next_line)
+            await matches.prepare()
+            return await self._send_matches(matches, writer, start)
         except PistageError as refusal:
             if refusal.code is not Code.STORAGE:
                 raise
             # Damaged logs in one run must not abort the search of other runs.
-            await self._sender.add(f'{{"kind": "refused", {run.pairs}"text": {json.dumps(str(refusal))}}}\n')
+            await self._sender.add(f'{{"kind": "refused", {run.json_fields}"text": {json.dumps(str(refusal))}}}\n')
+            return None
+
+    async def _send_matches(self, matches: LogResponse, writer: LineWriter, start: _Cursor) -> _Cursor | None:
+        """Send a run's matching lines. Return where to continue if the limit or the deadline is reached first."""
+        parts_to_skip = start.sent
+        last_sent = start
+        async with aclosing(matches.lines()) as batches:
+            async for batch in batches:
+                for line in batch:
+                    assert isinstance(line, LineSpan), "a search returns no gaps"
+                    if parts_to_skip and line.number == start.line:
+                        parts_to_skip -= 1
+                        continue
+                    await writer.line(line)
+                    self._lines_left -= 1
+                    last_sent = last_sent.after_sending(line.number)
+                    if not self._lines_left:
+                        break
+                await self._sender.flush()
+                if not self._lines_left or time.monotonic() > self._deadline:
+                    has_read_further = matches.next_line > last_sent.line
+                    return _Cursor(start.run_id, matches.next_line) if has_read_further else last_sent
         return None
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from sqlite3 import Row
+from typing import NamedTuple
 
 from aiohttp import web
 
@@ -17,14 +18,30 @@ from pistage.master.api.pagination import limit_in
 from pistage.master.api.views import statistics as views
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import statistics_queries as queries
-from pistage.master.state.queries.phase_queries import load_times
+from pistage.master.state.queries.phase_queries import RunTimes, load_times
 from pistage.master.state.queries.run_list_queries import waiting_by_pipeline
 from pistage.master.state.queries.run_queries import name_last_run
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 
-_LAST = 30  # how many recent runs the statistics cover by default
-_LAST_MAX = 100
+_RUNS_DEFAULT = 30  # how many recent runs the statistics cover by default
+_RUNS_MAX = 100
+
+
+class _ListedPipeline(NamedTuple):
+    """A pipeline's row, and its recent runs on `branch`, or on any branch if that is None."""
+
+    row: Row
+    branch: str | None
+    runs: list[Row]
+
+
+class _ExecutedTasks(NamedTuple):
+    """The tasks that were executed in some runs: their definitions, their steps, and the times of their runs."""
+
+    specs: list[Row]
+    steps: list[Row]
+    times_by_run: dict[str, RunTimes]
 
 
 class StatisticsHandlers(ClientHandlers, kw_only=False):
@@ -47,7 +64,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         after = request.query.get("cursor", "")
         limit = limit_in(request)
-        last = _last_in(request)
+        run_count = _run_count_in(request)
         part = request.query.get("name_part", "")
         only_existing = http.is_set(request, "existing")
         async with self.replica.reader.snapshot() as snapshot:
@@ -66,22 +83,15 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             )
             by_name = {row["name"]: row for row in rows[:limit]}
             schedules = await self._schedules(request, snapshot, [*by_name])
-            found = []
-            for name, row in by_name.items():
-                branch = await queries.default_branch(snapshot, project, name)
-                # `last_runs` omits partial runs, which run only some tasks. A pipeline with only those is not listed.
-                runs = await queries.last_runs(snapshot, project, name, branch, last)
-                has_never_run = row["active_at"] is None
-                if runs or has_never_run:
-                    found.append((name, branch, runs))
+            listed = await _load_recent_runs(snapshot, project, by_name, run_count)
             applied_index = await snapshot.applied_index()
 
         def items() -> Sequence[PipelineStatistics]:
-            next_of = views.next_by_pipeline(schedules, wire.now_ms())
+            next_by_name = views.next_by_pipeline(schedules, wire.now_ms())
             return [
-                views.pipeline_view(name, branch, runs, next_of.get(name), waiting.get(name, 0))
-                | views.activity_view(by_name[name])
-                for name, branch, runs in found
+                views.pipeline_view(name, pipeline.branch, pipeline.runs, next_by_name.get(name), waiting.get(name, 0))
+                | views.activity_view(pipeline.row)
+                for name, pipeline in listed.items()
             ]
 
         cursor = rows[limit - 1]["cursor"] if len(rows) > limit else None
@@ -104,8 +114,8 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             name = await name_last_run(snapshot, project, requested_name)
             branch = request.query.get("branch") or await queries.default_branch(snapshot, project, name)
             pipelines = await queries.pipelines(snapshot, project, after="", count=1, name_part="", among=[name])
-            last = _last_in(request)
-            runs = await queries.last_runs(snapshot, project, name, branch, last) if pipelines else []
+            run_count = _run_count_in(request)
+            runs = await queries.last_runs(snapshot, project, name, branch, run_count) if pipelines else []
             if not runs:
                 where = "" if branch is None else f" on the branch {branch[:100]!r}"
                 hint = "pistage stats lists the pipelines"
@@ -114,25 +124,20 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             run_ids = [run["id"] for run in runs if not run["is_debugged"]]
             schedules = await self._schedules(request, snapshot, [name])
             tasks = await queries.tasks_of(snapshot, run_ids)
-            specs = await queries.specs_of(snapshot, run_ids)  # the definitions of the tasks that were executed
-            # The steps of old runs are stored compressed. `of_runs` returns a snapshot in which they can be queried.
-            with_steps = await snapshot.of_runs({task["run_id"] for task in specs})
-            steps = await queries.steps_of(with_steps, [task["attempt_id"] for task in specs])
-            executed = [(task["run_id"], task["name"]) for task in specs]
-            distinct_run_ids = dict.fromkeys(run_id for run_id, _ in executed)
-            times = {run_id: await load_times(snapshot, run_id) for run_id in distinct_run_ids}
+            executed = await _load_executed_tasks(snapshot, run_ids)
             reports = await queries.reports_of(snapshot, run_ids)
             waiting = await waiting_by_pipeline(snapshot, project)
             applied_index = await snapshot.applied_index()
 
         def details() -> PipelineDetails:
             next_at = views.next_by_pipeline(schedules, wire.now_ms()).get(name)
-            phases = [(task_name, times[run_id].phases_of(task_name)) for run_id, task_name in executed]
+            times = executed.times_by_run
+            phases = [(task["name"], times[task["run_id"]].phases_of(task["name"])) for task in executed.specs]
             return {
                 **views.pipeline_view(name, branch, runs, next_at, waiting.get(name, 0)),
                 **views.activity_view(pipeline),
                 **views.task_trends(tasks, phases),
-                "slowest_steps": views.slowest_steps(specs, steps),
+                "slowest_steps": views.slowest_steps(executed.specs, executed.steps),
                 "flaky_tests": views.flaky_tests(runs, reports),
                 "applied_index": applied_index,
             }
@@ -144,6 +149,30 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         if self.callers.is_visitor(request):
             return ()
         return await queries.schedules_of(snapshot, self.callers.project_of(request), names)
+
+
+async def _load_recent_runs(
+    snapshot: Snapshot, project: str, rows_by_name: Mapping[str, Row], count: int
+) -> dict[str, _ListedPipeline]:
+    """Load the last `count` runs of each pipeline. Omit a pipeline that has only had runs of some of its tasks."""
+    listed = {}
+    for name, row in rows_by_name.items():
+        branch = await queries.default_branch(snapshot, project, name)
+        runs = await queries.last_runs(snapshot, project, name, branch, count)  # without partial runs
+        has_never_run = row["active_at"] is None
+        if runs or has_never_run:
+            listed[name] = _ListedPipeline(row, branch, runs)
+    return listed
+
+
+async def _load_executed_tasks(snapshot: Snapshot, run_ids: Sequence[str]) -> _ExecutedTasks:
+    specs = await queries.specs_of(snapshot, run_ids)
+    # The steps of old runs are stored compressed. `of_runs` returns a snapshot in which they can be queried.
+    with_steps = await snapshot.of_runs({task["run_id"] for task in specs})
+    steps = await queries.steps_of(with_steps, [task["attempt_id"] for task in specs])
+    distinct_run_ids = dict.fromkeys(task["run_id"] for task in specs)
+    times_by_run = {run_id: await load_times(snapshot, run_id) for run_id in distinct_run_ids}
+    return _ExecutedTasks(specs, steps, times_by_run)
 
 
 def _selected_names(request: web.Request, waiting: Mapping[str, int]) -> list[str] | None:
@@ -159,5 +188,5 @@ def _selected_names(request: web.Request, waiting: Mapping[str, int]) -> list[st
     return [name for name in named if name in waiting]
 
 
-def _last_in(request: web.Request) -> int:
-    return http.number_in(request, "last", _LAST, least=1, most=_LAST_MAX)
+def _run_count_in(request: web.Request) -> int:
+    return http.number_in(request, "last", _RUNS_DEFAULT, least=1, most=_RUNS_MAX)

@@ -1,20 +1,16 @@
 """Finds what has stopped because its owner lost their role, and what will stop when a role from a group lapses.
 
-The "holders" of a repository, trigger or notification channel are its `owner` and the users in `known_by`, who have
-seen the API token that set it up. The object works only while each holder is an editor of the project.
+A repository, trigger or notification channel works only while each of its "holders" is an editor of the project. The
+holders are its `owner`, and the users in `known_by`, who have seen the API token that set it up.
 
-In a strict project, a role from a single sign-on group "lapses" if the user does not log in for a while. A repository
-can outlast that lapse if it belongs to an organization at the Git provider whose members can log in to Pistage. It is
-then "kept", because the organization, and not the user, decides who can push to it.
-
-A "stop" says when an object stops working, and because of which holder. For example, Ann owns the schedule `nightly`,
-and her role lapses on Friday. The schedule then has a stop on Friday, because of Ann.
+In a strict project, a role from a single sign-on group "lapses" if the user does not log in for a while. For example,
+Ann owns the schedule `nightly`, and her role lapses on Friday. The schedule then has a "stop" on Friday.
 """
 
 from __future__ import annotations
 
 from sqlite3 import Row
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core.machine.access import organizations, owners
 from pistage.core.machine.access.owners import DependentKind
@@ -22,15 +18,9 @@ from pistage.core.machine.access.rows import GROUPS_UNTIL, credential_holders
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen, replace
 
-#: Selects a user's "standing": whether they have a needed role in a project, and for how long. ?1 is the user's name,
-#: ?2 is the project, and ?3 and ?4 are the roles that suffice (see `_SUFFICIENT`). The columns are:
-#: - `is_removed`: the user was deleted. The SELECT after UNION ALL gives the row for such a user, who has no role.
-#: - `lapses_at`: when the user's roles from groups lapse.
-#: - `has_role`: the user is a cluster administrator (`is_operator`), or a member with one of the two roles.
-#: - `is_lasting`: the user has such a role that never lapses. A member's role lapses if it comes from a group and the
-#:   project is strict. An administrator's role lapses if it comes from a group and any project is strict.
-#: There is no row for a name that never belonged to a user, such as that of the cluster token.
-_STANDING: Final = f"""
+#: Selects a `_RoleStatus`. ?1 is the user's name, ?2 is the project, and ?3 and ?4 are the roles that suffice. A
+#: cluster administrator (`is_operator`) has every role. The SELECT after UNION ALL is for a deleted user.
+_ROLE_STATUS: Final = f"""
 SELECT 0 AS is_removed, {GROUPS_UNTIL} AS lapses_at,
   is_operator
     OR is_operator_by_group
@@ -46,7 +36,7 @@ UNION ALL SELECT 1, NULL, 0, 0 FROM former_user WHERE name = ?1 AND NOT EXISTS (
 """
 #: The values of ?3 and ?4 for each role that may be needed. "" matches no role, so ("", "") leaves only cluster
 #: administrators.
-_SUFFICIENT: Final = {"editor": ("editor", "admin"), "admin": ("admin", ""), owners.OPERATOR: ("", "")}
+_SUFFICIENT_ROLES: Final = {"editor": ("editor", "admin"), "admin": ("admin", ""), owners.OPERATOR: ("", "")}
 #: Selects the objects of the project ?1 that have holders. A repository's own schedules are covered by the repository.
 _OWNED: Final = """
 SELECT 'repository' AS kind, name, owner, known_by FROM repository WHERE project = ?1
@@ -87,18 +77,33 @@ class OwnerStop(Frozen):
     is_outside: bool = False
 
 
+class _RoleStatus(NamedTuple):
+    """Whether a user has a needed role in a project, and for how long."""
+
+    is_removed: bool  # the user was deleted
+    lapses_at: int | None  # when the user's roles from groups lapse
+    has_role: bool
+    # The role never lapses. A member's role lapses if it comes from a group and the project is strict. A cluster
+    # administrator's role lapses if it comes from a group and any project is strict.
+    is_lasting: bool
+
+    @classmethod
+    def of(cls, row: Row) -> _RoleStatus:
+        return cls(bool(row["is_removed"]), row["lapses_at"], bool(row["has_role"]), bool(row["is_lasting"]))
+
+
 class StopFinder:
     """Finds the stops in one project and snapshot. It reads the roles of each owner once."""
 
     def __init__(self, snapshot: Snapshot, project: str) -> None:
         self._snapshot = snapshot
         self._project = project
-        self._standings: dict[tuple[str, str], Row | None] = {}
+        self._role_statuses: dict[tuple[str, str], _RoleStatus | None] = {}  # by user and needed role
 
     async def of_one(self, kind: DependentKind, name: str) -> OwnerStop | None:
         """Return the stop of a repository, trigger or notification channel, or None if no role will stop it."""
         row = await self._snapshot.row(_ONE_OWNED, (self._project, kind.value, name))
-        return None if row is None else await self._of_owned(row)
+        return None if row is None else await self._stop_of_object(row)
 
     async def of_run(self, run_id: str) -> OwnerStop | None:
         """Return the stop of a run's repository, if that has stopped."""
@@ -108,8 +113,8 @@ class StopFinder:
 
     async def of_triggers(self) -> list[OwnerStop]:
         """Return the stops of all repositories, triggers and notification channels."""
-        found = [await self._of_owned(row) for row in await self._snapshot.rows(_OWNED, (self._project,))]
-        return [one for one in found if one is not None]
+        found = [await self._stop_of_object(row) for row in await self._snapshot.rows(_OWNED, (self._project,))]
+        return [stop for stop in found if stop is not None]
 
     async def of_service_tokens(self, now: int, *, is_for_operator: bool) -> list[OwnerStop]:
         """Return the stops of the service accounts' tokens that a lapse would revoke before they expire.
@@ -120,8 +125,10 @@ class StopFinder:
         for row in await self._snapshot.rows(_SERVICE_TOKENS, (self._project, now)):
             if row["needs"] == owners.OPERATOR and not is_for_operator:
                 continue
-            creators = [one for one in credential_holders(row["owner"], row["known_by"]) if one != row["user"]]
-            stop = await self._earliest(DependentKind.TOKEN, f"{row['id']} of {row['user']}", creators, row["needs"])
+            holders = credential_holders(row["owner"], row["known_by"])
+            creators = [holder for holder in holders if holder != row["user"]]  # without the service account itself
+            token_name = f"{row['id']} of {row['user']}"
+            stop = await self._earliest_stop(DependentKind.TOKEN, token_name, creators, row["needs"])
             if stop is not None and stop.at is not None and stop.at < row["ends_at"]:
                 found.append(stop)
         return found
@@ -132,42 +139,46 @@ class StopFinder:
         if row is None:
             return False
         for user in credential_holders(row["owner"], row["known_by"]):
-            standing = await self._standing(user, "editor")
-            has_lapsed = standing is not None and not standing["has_role"]
-            if has_lapsed and await self._is_kept(DependentKind.REPOSITORY, repository, user):
+            status = await self._role_status(user, "editor")
+            has_lapsed = status is not None and not status.has_role
+            if has_lapsed and await self._outlasts_lapse(DependentKind.REPOSITORY, repository, user):
                 return True
         return False
 
-    async def _of_owned(self, row: Row) -> OwnerStop | None:
+    async def _stop_of_object(self, row: Row) -> OwnerStop | None:
         holders = credential_holders(row["owner"], row["known_by"])
-        stop = await self._earliest(DependentKind(row["kind"]), row["name"], holders, "editor")
+        stop = await self._earliest_stop(DependentKind(row["kind"]), row["name"], holders, "editor")
         if stop is None or stop.kind is not DependentKind.REPOSITORY:
             return stop
         organization = await self._snapshot.row(organizations.IS_OF_ORGANIZATION, (self._project, stop.name))
         return replace(stop, is_outside=organization is None)
 
-    async def _earliest(self, kind: DependentKind, name: str, holders: list[str], needs: str) -> OwnerStop | None:
+    async def _earliest_stop(self, kind: DependentKind, name: str, holders: list[str], needs: str) -> OwnerStop | None:
         """Return the earliest stop of an object whose `holders` must all have the role `needs`, or None."""
         stops = []
         for user in holders:
-            standing = await self._standing(user, needs)
-            if standing is None:  # the name never belonged to a user
+            status = await self._role_status(user, needs)
+            if status is None or status.is_lasting or await self._outlasts_lapse(kind, name, user):
                 continue
-            if standing["is_lasting"] or await self._is_kept(kind, name, user):
-                continue
-            at = standing["lapses_at"] if standing["has_role"] else None
-            stops.append(OwnerStop(kind=kind, name=name, user=user, at=at, is_removed=bool(standing["is_removed"])))
-        return min(stops, key=lambda one: one.at or 0, default=None)  # a stop that has already happened comes first
+            at = status.lapses_at if status.has_role else None
+            stops.append(OwnerStop(kind=kind, name=name, user=user, at=at, is_removed=status.is_removed))
+        return min(stops, key=lambda stop: stop.at or 0, default=None)  # a stop that has already happened comes first
 
-    async def _standing(self, user: str, needs: str) -> Row | None:
+    async def _role_status(self, user: str, needs: str) -> _RoleStatus | None:
+        """Look up a user's role `needs`. Return None if no user ever had that name, as for the cluster token."""
         key = (user, needs)
-        if key not in self._standings:
-            role, other_role = _SUFFICIENT[needs]
-            self._standings[key] = await self._snapshot.row(_STANDING, (user, self._project, role, other_role))
-        return self._standings[key]
+        if key not in self._role_statuses:
+            role, other_role = _SUFFICIENT_ROLES[needs]
+            row = await self._snapshot.row(_ROLE_STATUS, (user, self._project, role, other_role))
+            self._role_statuses[key] = None if row is None else _RoleStatus.of(row)
+        return self._role_statuses[key]
 
-    async def _is_kept(self, kind: DependentKind, name: str, user: str) -> bool:
-        """Return whether `name` is an organization's repository that keeps running without the role of `user`."""
+    async def _outlasts_lapse(self, kind: DependentKind, name: str, user: str) -> bool:
+        """Return whether an object keeps running when the role of `user` lapses.
+
+        Only a repository can, if it belongs to an organization at the Git provider whose members can log in to Pistage.
+        The organization, and not the user, then decides who can push to it.
+        """
         if kind is not DependentKind.REPOSITORY:
             return False
         return await self._snapshot.row(organizations.IS_KEPT, (user, self._project, name)) is not None

@@ -24,6 +24,8 @@ from pistage.wire import now_ms
 _COMMANDS = "commands:"
 _KILL_AGAIN_S = 10.0
 _LAUNCH_S = 5.0  # time for the engine to confirm the start of a command that must be stopped
+#: How a command ended: it exited, the runtime failed, or the master rejected its log.
+_Outcome = Exit | ExecutionError | OutputRefusedError
 
 
 class CommandRunner:
@@ -31,9 +33,7 @@ class CommandRunner:
 
     A step can have several commands, such as retries and hooks. The output of each is one "part" of the step's log.
 
-    The body of `async with stops.scope(...)` is interrupted with StoppedError at a deadline, or when the attempt must
-    end early. `bounds` holds the arguments: the command's `deadline`, and the step's `when` conditions (`cases`), which
-    give a cleanup step extra time.
+    `bounds` say when a command is interrupted with StoppedError: at its deadline, or when the attempt must end early.
     """
 
     def __init__(
@@ -81,47 +81,79 @@ class CommandRunner:
             return int(recorded)
         return 1 if step.id in self._progress.started else 0
 
+    async def report_started(self, step: Step, container: str = "") -> None:
+        """Report that a step has started, unless it has already been reported."""
+        if step.id in self._progress.started:
+            return
+        cache_note = self._caches.take_note(step)
+        is_first_step = not self._progress.started
+        checkout_note = checkout.note_of(self._entry) if is_first_step else ""
+        notes = (checkout_note, tools_note(self._entry, step), cache_note)
+        started = StepStarted(
+            at=now_ms(),
+            attempt_id=self._assign.attempt_id,
+            fence=self._assign.fence,
+            step=step.id,
+            container=container,
+            note="; ".join(filter(None, (*self._executor.pulls.take_notes(), *notes))),
+        )
+        self._progress.started[step.id] = started
+        await self._report(started)
+
     async def _run(self, active: ActiveStep, command: StepCommand, bounds: StopConditions) -> Exit:
         """Start or reattach to a command, and copy its output to the log until it exits or has been terminated."""
         step = active.step
         output = active.output
         output.begin_part()
         active.may_have_summary = True
-        is_running = self._was_started_before_restart(step, output)
+        is_reattaching = self._was_started_before_restart(step, output)
         loop = asyncio.get_running_loop()
-        began = loop.time()
-        # Reattach to a running command even if the attempt is being stopped, in order to signal it and read its log.
-        scope = nullcontext() if is_running else self._stops.scope(cases=bounds.cases)
-        running = await self._start(step, command, scope)
+        startup_began = loop.time()
+        # Reattach even if the attempt is being stopped, in order to signal the command and read its log.
+        start_scope = nullcontext() if is_reattaching else self._stops.scope(cases=bounds.cases)
+        running = await self._start(step, command, start_scope)
         self._count_command(step, output)
         if bounds.deadline is not None:  # the timeout excludes the container's startup
-            bounds = StopConditions(bounds.deadline + loop.time() - began, bounds.cases)
+            bounds = StopConditions(bounds.deadline + loop.time() - startup_began, bounds.cases)
+
+        outcome, interruption = await self._follow(active, running, bounds)
+        active.annotations.save()
+        if isinstance(outcome, Exit):
+            _record_exit(active, outcome)
+        if interruption is not None:
+            raise interruption
+        if isinstance(outcome, Exit):
+            return outcome
+        if isinstance(outcome, OutputRefusedError):
+            await self._terminate_discarding_output(running)
+        raise outcome
+
+    async def _follow(
+        self, active: ActiveStep, running: RunningCommand, bounds: StopConditions
+    ) -> tuple[_Outcome, StoppedError | None]:
+        """Copy a command's output to the log until it ends. If `bounds` interrupt the wait, terminate the command.
+
+        Return how it ended, and the interruption. Errors raised inside the task group would become an ExceptionGroup.
+        """
+        step = active.step
+        output = active.output
+        interruption: StoppedError | None = None
         async with asyncio.TaskGroup() as group:
-            ended = group.create_task(_outcome_of(running, output), name=f"step {step.id}")
+            exit_task = group.create_task(_outcome_of(running, output), name=f"step {step.id}")
             # Output is held back briefly for masking. This task sends it when it is due.
-            releasing = group.create_task(output.release_delayed(), name=f"delayed output of step {step.id}")
-            ended.add_done_callback(lambda _: releasing.cancel())
+            release_task = group.create_task(output.release_delayed(), name=f"delayed output of step {step.id}")
+            exit_task.add_done_callback(lambda _: release_task.cancel())
             await self.report_started(step, running.container)
-            outcome: Exit | Exception  # what the caller gets: the result of `ended`, or the stop
             try:
                 async with self._stops.scope(*bounds):
-                    outcome = await asyncio.shield(ended)
-            except StoppedError as stopped:
-                await self._terminate(running, ended)
-                exit_or_error = ended.result()
+                    await asyncio.shield(exit_task)
+            except StoppedError as error:
+                interruption = error
+                await self._terminate(running, exit_task)
+                outcome = exit_task.result()
                 # "Cut off" means that the end of the command's output may be missing.
-                output.is_cut_off |= isinstance(exit_or_error, ExecutionError) and exit_or_error.is_cut_off
-                outcome = stopped
-        active.annotations.save()
-        exit_or_error = ended.result()
-        if isinstance(exit_or_error, Exit):  # also for a command that was stopped
-            _record_exit(active, exit_or_error)
-        match outcome:
-            case Exit():
-                return outcome
-            case OutputRefusedError():
-                await self._terminate_discarding_output(running)
-        raise outcome  # raised outside the task group to avoid an ExceptionGroup
+                output.is_cut_off |= isinstance(outcome, ExecutionError) and outcome.is_cut_off
+        return exit_task.result(), interruption
 
     def _was_started_before_restart(self, step: Step, output: StepOutput) -> bool:
         """Return whether an earlier agent process has already started the step's next command.
@@ -147,53 +179,33 @@ class CommandRunner:
         a while for the confirmation, so that the command can be terminated properly.
         """
         context = self._assign.task.context_of(step)
-        stopped: StoppedError | None = None
+        interruption: StoppedError | None = None
         async with asyncio.TaskGroup() as group:
-            starting = group.create_task(_started(self._executor, context, command), name=f"start of step {step.id}")
+            start = _try_to_start(self._executor, context, command)
+            start_task = group.create_task(start, name=f"start of step {step.id}")
             try:
                 async with scope:
-                    await asyncio.shield(starting)
+                    await asyncio.shield(start_task)
             except StoppedError as error:
                 if command.launch.has_begun:
-                    await asyncio.wait([starting], timeout=_LAUNCH_S)
-                if not starting.done():
-                    starting.cancel()
-                    stopped = error
-        if stopped is not None:
-            raise stopped  # raised outside the task group to avoid an ExceptionGroup
-        started = starting.result()
-        if isinstance(started, Exception):
-            raise started
-        return started
+                    await asyncio.wait([start_task], timeout=_LAUNCH_S)
+                if not start_task.done():
+                    start_task.cancel()
+                    interruption = error
+        if interruption is not None:
+            raise interruption  # raised outside the task group to avoid an ExceptionGroup
+        running_or_error = start_task.result()
+        if isinstance(running_or_error, Exception):
+            raise running_or_error
+        return running_or_error
 
-    async def report_started(self, step: Step, container: str = "") -> None:
-        """Report that a step has started, unless it has already been reported."""
-        if step.id in self._progress.started:
-            return
-        cache_note = self._caches.take_note(step)
-        is_first_step = not self._progress.started
-        checkout_note = checkout.note_of(self._entry) if is_first_step else ""
-        notes = (checkout_note, tools_note(self._entry, step), cache_note)
-        started = StepStarted(
-            at=now_ms(),
-            attempt_id=self._assign.attempt_id,
-            fence=self._assign.fence,
-            step=step.id,
-            container=container,
-            note="; ".join(filter(None, (*self._executor.pulls.take_notes(), *notes))),
-        )
-        self._progress.started[step.id] = started
-        await self._report(started)
-
-    async def _terminate(
-        self, running: RunningCommand, ended: asyncio.Task[Exit | ExecutionError | OutputRefusedError]
-    ) -> None:
+    async def _terminate(self, running: RunningCommand, exit_task: asyncio.Task[_Outcome]) -> None:
         """Send SIGTERM, then SIGKILL after the grace period. The command's log is still read meanwhile."""
         signal = "TERM"
         wait_s = self._grace_s
-        while not ended.done():
+        while not exit_task.done():
             await running.signal(signal)
-            await asyncio.wait([ended], timeout=wait_s)
+            await asyncio.wait([exit_task], timeout=wait_s)
             signal = "KILL"
             wait_s = _KILL_AGAIN_S
 
@@ -201,8 +213,8 @@ class CommandRunner:
         """Stop a command whose log the master rejected, and discard its further output."""
         discarding = _DiscardingSink()
         async with asyncio.TaskGroup() as group:
-            ended = group.create_task(_outcome_of(running, discarding))
-            await self._terminate(running, ended)
+            exit_task = group.create_task(_outcome_of(running, discarding))
+            await self._terminate(running, exit_task)
 
 
 def _record_exit(active: ActiveStep, exited: Exit) -> None:
@@ -213,7 +225,7 @@ def _record_exit(active: ActiveStep, exited: Exit) -> None:
         active.may_have_summary = False
 
 
-async def _started(executor: Executor, context: Context, command: StepCommand) -> RunningCommand | Exception:
+async def _try_to_start(executor: Executor, context: Context, command: StepCommand) -> RunningCommand | Exception:
     """Start a step's command, and return the running command or the error that prevented the start.
 
     The error is not raised, because that would cancel the caller's asyncio task group.
@@ -224,9 +236,7 @@ async def _started(executor: Executor, context: Context, command: StepCommand) -
         return error
 
 
-async def _outcome_of(
-    running: RunningCommand, output: StepOutput | _DiscardingSink
-) -> Exit | ExecutionError | OutputRefusedError:
+async def _outcome_of(running: RunningCommand, output: StepOutput | _DiscardingSink) -> _Outcome:
     """Wait for a command to exit, and return its exit status or error.
 
     Raising the error would cancel the task group that still has to stop the command.

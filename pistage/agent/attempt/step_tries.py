@@ -1,4 +1,16 @@
-"""The tries of a step: retries, hooks, timeouts and debugging pauses."""
+"""Decides which commands a step runs, in which order and until when.
+
+A "try" is one run of the step's own command. A step that keeps failing goes through these stages:
+
+1. The first try, and then up to `step.retries` retries. The `reentry` hooks run before each try but the first.
+2. A pause for debugging (a "hold"), if that is allowed. Each time that a user resumes the step, it gets one more try.
+3. The `failed` hooks, which count as `when: failure` steps.
+
+Tries are numbered from 0, but the log shows them from 1. Each command has a key, such as "<step id>-retry1".
+
+A "stop", such as a cancellation, ends the attempt early, and interrupts the work with StoppedError. The step's `when`
+conditions (`cases`), such as `always`, decide whether it may continue for a while. `bounds` add the step's deadline.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +19,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from pistage.agent.attempt import checkout, results
+from pistage.agent.attempt.build_results import BuildResults
 from pistage.agent.attempt.cancellation import Cases, StopConditions, StopController, StoppedError
 from pistage.agent.attempt.command_runner import CommandRunner
 from pistage.agent.attempt.holds import AttemptHolds, StepHold
@@ -19,6 +32,7 @@ from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.outbox import OutputRefusedError
 from pistage.agent.runtimes.common.contract import ExecutionError, Exit
 from pistage.core.model import HoldOutcome, Result, State
+from pistage.core.plans.build_options import BuildOptions
 from pistage.core.plans.plan import FailureClass, Step, When
 from pistage.core.wording import actor_name
 from pistage.value import replace
@@ -26,25 +40,7 @@ from pistage.wire import now_ms
 
 
 class StepTries:
-    """Decides which commands a step runs, in which order and until when.
-
-    A "try" is one run of the step's own command. Tries are numbered from 0, and the `reentry` hooks run before each but
-    the first. If the last try fails, the step may be paused for debugging (a "hold"), and each resume adds a try. The
-    `failed` hooks run last, unless the step has succeeded. `step.retries` is the maximum number of retries, and
-    `step.retried` lists the kinds of failure that cause one. `hold.tries` counts the tries before a pause, so it is
-    also the number of the next try. The log shows try numbers from 1.
-
-    A "stop" is a request to end the attempt early, such as a cancellation. `cases` are the step's `when` conditions,
-    such as `always`, which decide whether the step may continue after a stop. `bounds` are the `cases` together with
-    the step's deadline. `stops.is_over(cases)` tells whether a stop forbids such a step to go on, and `stops.scope`
-    interrupts its block with StoppedError when that happens or the deadline passes. Without arguments, any stop
-    interrupts the block. The `failed` hooks count as `when: failure` steps, so `When.FAILURE` is added to their cases.
-
-    `step.build` is a step's `build` key, and `active.build` is that build as prepared for this attempt. `step.as_build`
-    is set for both `build` and `publish` steps. `engine.builds` moves the images and layers of all the task's builds.
-
-    A `key` identifies one command of a step, such as "<step id>-retry1".
-    """
+    """Runs the tries and hooks of an attempt's steps."""
 
     def __init__(
         self,
@@ -76,25 +72,27 @@ class StepTries:
         The command runs again for each retry, and each time a user resumes the step from a debugging pause.
         """
         step = active.step
-        if (hold := self._holds.last_of(step)) is not None:  # paused by an earlier agent process
+        hold = self._holds.last_of(step)
+        if hold is not None:  # paused by an earlier agent process
             active.output.skip_to(hold.output)  # continue the log from where it ended when the pause began
             result = hold.event.result
         else:
             if line := ignored_tools_line(self._entry, step):
                 await self._say_before_command(active, line, cases)
             result, tries = await self._run_with_retries(active, cases)
-            hold = await self._hold(active, result, tries)
+            hold = await self._pause_if_failed(active, result, tries)
         while hold is not None:
-            end = await self._holds.wait(hold)
-            if end.outcome is not HoldOutcome.RESUMED:
+            decision = await self._holds.wait(hold)
+            if decision.outcome is not HoldOutcome.RESUMED:
                 break
-            resume_line = f"--- pistage: resumed by {actor_name(end.by)}, try {hold.tries + 1} ---"
+            tries = hold.tries + 1  # including the try that begins now
+            resume_line = f"--- pistage: resumed by {actor_name(decision.by)}, try {tries} ---"
             await self._say_before_command(active, resume_line, cases)
-            result = await self._try_after_resume(active, hold, cases, resumed_at_ms=end.at)
-            hold = await self._hold(active, result, hold.tries + 1)
+            result = await self._try_after_resume(active, hold, cases, resumed_at_ms=decision.at)
+            hold = await self._pause_if_failed(active, result, tries)
         if result.state is not State.SUCCEEDED:
             hook_bounds = StopConditions(self._deadline_from_now(step), cases | {When.FAILURE})
-            await self._hooks(active, "failed", step.failed, hook_bounds)
+            await self._run_hooks(active, "failed", step.failed, hook_bounds)
         return result
 
     async def _say_before_command(self, active: ActiveStep, line: str, cases: Cases) -> None:
@@ -102,46 +100,6 @@ class StepTries:
         with suppress(StoppedError):  # the stop is handled when the command starts
             async with self._stops.scope(cases=cases):
                 await active.output.say(line)
-
-    async def _try_after_resume(
-        self, active: ActiveStep, hold: StepHold, cases: Cases, *, resumed_at_ms: int
-    ) -> Result:
-        """Apply the user's file edits and run one more try. The step's timeout starts again."""
-        edits_began_ms = now_ms()
-        failure = await self._bring_edits(active, hold, cases)
-        edits_took_ms = now_ms() - edits_began_ms  # this time does not count toward the step's timeout
-        bounds = StopConditions(self._deadline(active.step, since=resumed_at_ms + edits_took_ms), cases)
-        if failure is not None:
-            return failure
-        return await self._result_of_try(active, hold.tries, bounds)
-
-    async def _bring_edits(self, active: ActiveStep, hold: StepHold, cases: Cases) -> Result | None:
-        """Copy the user's local file edits into the workspace before a paused step is resumed.
-
-        This applies only to a run of a local working tree. Return a failed step result if the edits cannot be applied,
-        otherwise None.
-        """
-        step = active.step
-        output = active.output
-
-        async def remove_deleted_files(script: str) -> None:
-            command = replace(
-                self._commands.command_of(step, f"{step.id}-edits{hold.tries}", active.build, script=script),
-                workdir="/workspace",
-            )
-            ended = await self._runner.run(active, command, StopConditions(deadline=None, cases=cases))
-            if ended.code:
-                raise ExecutionError(FailureClass.FAILURE, "the step's user cannot remove a file")
-
-        try:
-            if line := await self._checkout.bring_edits(hold.event.number, remove_deleted_files):
-                async with self._stops.scope(cases=cases):
-                    await output.say(f"--- pistage: {line} ---")
-        except ExecutionError as error:
-            if error.failure is FailureClass.LOST:
-                raise
-            return results.failed(FailureClass.FAILURE, f"the edits could not be applied: {error.reason}")
-        return None
 
     async def _run_with_retries(self, active: ActiveStep, cases: Cases) -> tuple[Result, int]:
         """Run the step with up to `retries` retries. Return the last result and the number of tries."""
@@ -162,7 +120,7 @@ class StepTries:
         build_options = None if active.build is None else active.build.options
         return self._engine.explained(result, build_options), tries  # `explained` points out a registry outage
 
-    async def _hold(self, active: ActiveStep, result: Result, tries: int) -> StepHold | None:
+    async def _pause_if_failed(self, active: ActiveStep, result: Result, tries: int) -> StepHold | None:
         """Pause a failed step so that a user can debug it, and return the record of the pause.
 
         Return None if the step did not fail, may not be paused, or may have lost the end of its log (`is_cut_off`).
@@ -173,17 +131,57 @@ class StepTries:
         output = active.output
         if result.state is not State.FAILED or output.is_cut_off:
             return None
-        if step.as_build or not self._holds.may_hold(step):
+        if step.as_build or not self._holds.may_hold(step):  # `as_build`: a `build` or `publish` step
             return None
         try:
             async with self._stops.scope():
-                place = await output.place()
+                log_position = await output.place()
         except (StoppedError, OutputRefusedError):
             return None
         if not self._holds.may_hold(step):  # may have changed during the wait
             return None
         with_probable_cause = active.with_hint(result, self._assign.task)  # judged from the end of the log
-        return await self._holds.begin(step, with_probable_cause, tries=tries, output=place)
+        return await self._holds.begin(step, with_probable_cause, tries=tries, output=log_position)
+
+    async def _try_after_resume(
+        self, active: ActiveStep, hold: StepHold, cases: Cases, *, resumed_at_ms: int
+    ) -> Result:
+        """Apply the user's file edits and run one more try. The step's timeout starts again."""
+        edits_began_ms = now_ms()
+        failure = await self._apply_edits(active, hold, cases)
+        edits_took_ms = now_ms() - edits_began_ms  # this time does not count toward the step's timeout
+        bounds = StopConditions(self._deadline(active.step, since=resumed_at_ms + edits_took_ms), cases)
+        if failure is not None:
+            return failure
+        return await self._result_of_try(active, hold.tries, bounds)
+
+    async def _apply_edits(self, active: ActiveStep, hold: StepHold, cases: Cases) -> Result | None:
+        """Copy the user's local file edits into the workspace before a paused step is resumed.
+
+        This applies only to a run of a local working tree. Return a failed step result if the edits cannot be applied,
+        otherwise None.
+        """
+        step = active.step
+        output = active.output
+
+        async def remove_deleted_files(script: str) -> None:
+            command = replace(
+                self._commands.command_of(step, f"{step.id}-edits{hold.tries}", active.build, script=script),
+                workdir="/workspace",
+            )
+            exited = await self._runner.run(active, command, StopConditions(deadline=None, cases=cases))
+            if exited.code:
+                raise ExecutionError(FailureClass.FAILURE, "the step's user cannot remove a file")
+
+        try:
+            if line := await self._checkout.bring_edits(hold.event.number, remove_deleted_files):
+                async with self._stops.scope(cases=cases):
+                    await output.say(f"--- pistage: {line} ---")
+        except ExecutionError as error:
+            if error.failure is FailureClass.LOST:
+                raise
+            return results.failed(FailureClass.FAILURE, f"the edits could not be applied: {error.reason}")
+        return None
 
     async def _result_of_try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Result:
         """Run one try and return its result. Raise StoppedError if a stop leaves no time even for `failed` hooks."""
@@ -191,7 +189,7 @@ class StepTries:
         try:
             if step.publish is not None:
                 return await self._try_to_publish(active, bounds)
-            ended = await self._try(active, number, bounds)
+            exited = await self._run_try(active, number, bounds)
         except StoppedError as interruption:
             if self._stops.is_over(bounds.cases | {When.FAILURE}):
                 raise
@@ -202,46 +200,60 @@ class StepTries:
             if step.as_build is None or error.failure is FailureClass.LOST or error.is_cut_off:
                 raise
             return results.failed(error.failure, error.reason, error.exit_code)
-        return results.result_of(ended, self._assign.task.context_of(step))
+        return results.result_of(exited, self._assign.task.context_of(step))
 
     async def _try_to_publish(self, active: ActiveStep, bounds: StopConditions) -> Result:
         # No command runs, because the agent publishes the image itself. Count that as the step's one command, so that
         # the log is not marked as incomplete.
         active.output.commands = 1
         await self._runner.report_started(active.step)
-        async with self._stops.scope(bounds.deadline, cases=bounds.cases):
+        async with self._stops.scope(*bounds):
             await self._publish(active)
         return Result(state=State.SUCCEEDED, exit_code=0)
 
-    async def _try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Exit:
+    async def _run_try(self, active: ActiveStep, number: int, bounds: StopConditions) -> Exit:
         """Run the `reentry` hooks of a retry, then the step's command. After a build, store its image and layers."""
         step = active.step
         build = active.build
+        is_retry = number > 0
         active.annotations.clear()  # drops the messages, such as `::error::` lines, of an earlier try
-        if number:
-            ended = await self._hooks(active, f"reentry{number}", step.reentry, bounds)
-            if ended.code != 0:
-                return ended
-        key = f"{step.id}-retry{number}" if number else step.id
-        ended = await self._run_command(active, key, bounds)
-        if build is None or (builds := self._engine.builds) is None:
-            return ended
-        if ended.code and builds.has_cache_failed(step, key):  # the build could not read its cached layers
-            ended = await self._run_command(active, f"{key}-uncached", bounds)
-        if ended.code != 0:
-            return ended
-        async with self._stops.scope(bounds.deadline, cases=bounds.cases):
-            kept_digest = await builds.receive_image(step, build.options, key)
+        if is_retry:
+            exited = await self._run_hooks(active, f"reentry{number}", step.reentry, bounds)
+            if exited.code != 0:
+                return exited
+        key = f"{step.id}-retry{number}" if is_retry else step.id
+        exited = await self._run_command(active, key, bounds)
+        builds = self._engine.builds
+        if build is None or builds is None:
+            return exited
+        if exited.code and builds.has_cache_failed(step, key):  # the build could not read its cached layers
+            exited = await self._run_command(active, f"{key}-uncached", bounds)
+        if exited.code != 0:
+            return exited
+        rewrite_exit = await self._store_build(active, build.options, builds, key, bounds)
+        return exited if rewrite_exit is None else rewrite_exit
+
+    async def _store_build(
+        self, active: ActiveStep, options: BuildOptions, builds: BuildResults, key: str, bounds: StopConditions
+    ) -> Exit | None:
+        """Store the image and the layers that the command `key` has built.
+
+        If the step's outputs have to be rewritten first, return the exit of that command. If it fails, store nothing.
+        """
+        step = active.step
+        async with self._stops.scope(*bounds):
+            kept_digest = await builds.receive_image(step, options, key)
+        rewrite_exit = None
         if kept_digest:
-            ended = await self._rewrite_build_outputs(active, key, bounds, builds.images.owner, kept_digest)
-            if ended.code != 0:
-                return ended
-        async with self._stops.scope(bounds.deadline, cases=bounds.cases):
-            await builds.store_image(step, build.options)
+            rewrite_exit = await self._rewrite_build_outputs(active, key, bounds, builds.images.owner, kept_digest)
+            if rewrite_exit.code != 0:
+                return rewrite_exit
+        async with self._stops.scope(*bounds):
+            await builds.store_image(step, options)
         with suppress(StoppedError):  # a slow upload of a cache must not fail the step
-            async with self._stops.scope(bounds.deadline, cases=bounds.cases):
-                await builds.store_layers(step, build.options)
-        return ended
+            async with self._stops.scope(*bounds):
+                await builds.store_layers(step, options)
+        return rewrite_exit
 
     async def _rewrite_build_outputs(
         self, active: ActiveStep, key: str, bounds: StopConditions, image_owner: str, kept_digest: str
@@ -261,31 +273,31 @@ class StepTries:
         build = active.build
         command = self._commands.command_of(step, key, build)
         builds = self._engine.builds
-        ended: Exit | None = None
+        exited: Exit | None = None
         try:
             if self._assign.task.needs_engine:
                 with suppress(StoppedError):  # the stop is handled when the command starts
-                    async with self._stops.scope(bounds.deadline, cases=bounds.cases):
+                    async with self._stops.scope(*bounds):
                         await self._engine.before_step(step, None if build is None else build.options)
                         if build is not None and builds is not None:
                             build_env = await builds.prepare(step, build.options)
                             command = replace(command, env={**command.env, **build_env})
-            ended = await self._runner.run(active, command, bounds)
+            exited = await self._runner.run(active, command, bounds)
         finally:
-            self._engine.after_step(step, has_failed=ended is None or ended.code != 0)
+            self._engine.after_step(step, has_failed=exited is None or exited.code != 0)
         if builds is not None:
             # If the command failed and so did the pull of a built image, this raises the pull's error as the cause.
-            builds.check_pulls(has_failed=bool(ended.code))
-        return ended
+            builds.check_pulls(has_failed=bool(exited.code))
+        return exited
 
-    async def _hooks(self, active: ActiveStep, kind: str, scripts: tuple[str, ...], bounds: StopConditions) -> Exit:
+    async def _run_hooks(self, active: ActiveStep, kind: str, scripts: tuple[str, ...], bounds: StopConditions) -> Exit:
         """Run `scripts` in order until one fails. `kind`, such as "failed", becomes part of their keys."""
         step = active.step
         for number, script in enumerate(scripts):
             command = self._commands.command_of(step, f"{step.id}-{kind}-{number}", active.build, script=script)
-            ended = await self._runner.run(active, command, bounds)
-            if ended.code != 0:
-                return ended
+            exited = await self._runner.run(active, command, bounds)
+            if exited.code != 0:
+                return exited
         return Exit(code=0)
 
     def _deadline(self, step: Step, *, since: int | None = None) -> float | None:

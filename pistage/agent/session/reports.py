@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 from pistage.background import wait_at_most
 from pistage.core import codec, limits
@@ -20,6 +21,13 @@ _END_WAIT_S = 0.02
 _RESULTS_BYTES_MAX = limits.MIB
 
 
+class _SentReport(NamedTuple):
+    """A report that awaits its acknowledgement."""
+
+    number: int
+    event_count: int
+
+
 class Reports:
     """Queues attempt events, such as the start or end of a step, until the master confirms that it has committed them.
 
@@ -28,13 +36,13 @@ class Reports:
     """
 
     def __init__(self) -> None:
-        self._events: deque[AttemptEvent] = deque()
-        self._sent: deque[tuple[int, int]] = deque()  # (report number, event count)
-        self._under_way = 0  # events sent but not acknowledged
-        self._number = 0  # of the last report that was sent
-        self._changed = asyncio.Event()
-        self._answered = asyncio.Event()
-        self._has_end = asyncio.Event()  # set while an unsent event is a `Finished`
+        self._events: deque[AttemptEvent] = deque()  # the sent events, followed by the unsent ones
+        self._sent_count = 0  # how many of them are sent
+        self._sent_reports: deque[_SentReport] = deque()  # the reports of those events, oldest first
+        self._last_report_number = 0
+        self._queue_changed = asyncio.Event()
+        self._report_acknowledged = asyncio.Event()
+        self._attempt_finished = asyncio.Event()  # set by a `Finished` event, and cleared by the next report
 
     @property
     def has_any(self) -> bool:
@@ -48,8 +56,8 @@ class Reports:
         """
         self._events.append(event)
         if isinstance(event, Finished):
-            self._has_end.set()
-        self._changed.set()
+            self._attempt_finished.set()
+        self._queue_changed.set()
 
     def begin_session(self, first: Sequence[AttemptEvent] = ()) -> None:
         """Prepare to send all unconfirmed attempt events again, after the agent has connected to a master.
@@ -58,9 +66,9 @@ class Reports:
         """
         if first:
             self._events = deque([*first, *(event for event in self._events if event not in first)])
-        self._sent.clear()
-        self._under_way = 0
-        self._changed.set()
+        self._sent_reports.clear()
+        self._sent_count = 0
+        self._queue_changed.set()
 
     def forget(self, attempt_id: str) -> None:
         """Discard the events of one attempt that are still waiting to be sent to the master.
@@ -69,25 +77,38 @@ class Reports:
         a fixed number of events from the front of the queue.
         """
         events = list(self._events)
-        sent = events[: self._under_way]
-        unsent = [event for event in events[self._under_way :] if event.attempt_id != attempt_id]
+        sent = events[: self._sent_count]
+        unsent = [event for event in events[self._sent_count :] if event.attempt_id != attempt_id]
         self._events = deque(sent + unsent)
 
     async def pump(self, send: Callable[[EventReport], Awaitable[None]]) -> None:
         """Keep sending queued attempt events to the master in batches through `send`, until cancelled."""
         while True:
-            self._changed.clear()
-            is_all_sent = len(self._events) == self._under_way
+            self._queue_changed.clear()
+            is_all_sent = len(self._events) == self._sent_count
             if is_all_sent:
-                await self._changed.wait()
-                await self._gather()
+                await self._queue_changed.wait()
+                await self._wait_for_more_events()
                 continue
-            self._has_end.clear()
+            self._attempt_finished.clear()
             batch = self._next_batch()
-            self._number += 1
-            self._under_way += len(batch)
-            self._sent.append((self._number, len(batch)))
-            await send(EventReport(number=self._number, events=batch))
+            self._last_report_number += 1
+            self._sent_count += len(batch)
+            self._sent_reports.append(_SentReport(self._last_report_number, len(batch)))
+            await send(EventReport(number=self._last_report_number, events=batch))
+
+    def on_reported(self, number: int) -> list[AttemptEvent]:
+        """Handle the master's confirmation that it has committed all batches of attempt events up to batch `number`.
+
+        Remove those events from the queue, and return them.
+        """
+        self._report_acknowledged.set()
+        committed: list[AttemptEvent] = []
+        while self._sent_reports and self._sent_reports[0].number <= number:
+            report = self._sent_reports.popleft()
+            self._sent_count -= report.event_count
+            committed += [self._events.popleft() for _ in range(report.event_count)]
+        return committed
 
     def _next_batch(self) -> tuple[AttemptEvent, ...]:
         """Return the next unsent attempt events to send to the master in one message.
@@ -97,7 +118,7 @@ class Reports:
         """
         batch: list[AttemptEvent] = []
         size = 0
-        for event in islice(self._events, self._under_way, self._under_way + limits.REPORT_BATCH_MAX):
+        for event in islice(self._events, self._sent_count, self._sent_count + limits.REPORT_BATCH_MAX):
             if isinstance(event, Finished):
                 size += len(codec.to_json(Finished, event).encode(errors="replace"))
             if size > _RESULTS_BYTES_MAX and batch:
@@ -105,25 +126,9 @@ class Reports:
             batch.append(event)
         return tuple(batch)
 
-    async def _gather(self) -> None:
+    async def _wait_for_more_events(self) -> None:
         """Wait briefly for more events, so that they go into the same report."""
-        await wait_at_most(self._has_end, _END_WAIT_S)
-        if self._sent:
-            self._answered.clear()
-            await wait_at_most(self._answered, _GATHER_MAX_S)
-
-    def on_reported(self, number: int) -> list[AttemptEvent]:
-        """Handle the master's confirmation that it has committed all batches of attempt events up to batch `number`.
-
-        Remove those events from the queue, and return them.
-        """
-        self._answered.set()
-        done: list[AttemptEvent] = []
-        while self._sent:
-            oldest_number, count = self._sent[0]
-            if oldest_number > number:
-                break
-            self._sent.popleft()
-            self._under_way -= count
-            done += [self._events.popleft() for _ in range(count)]
-        return done
+        await wait_at_most(self._attempt_finished, _END_WAIT_S)
+        if self._sent_reports:
+            self._report_acknowledged.clear()
+            await wait_at_most(self._report_acknowledged, _GATHER_MAX_S)

@@ -16,7 +16,7 @@ import re
 from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from aiohttp import web
@@ -37,8 +37,7 @@ from pistage.wire import Assign
 PUSH_PATH: Final = "/push"
 #: The groups are the repository, then a manifest's tag or digest, then a blob's digest. An upload has only the first.
 _ROUTE: Final = re.compile(rf"/v2/(.+)/(?:manifests/([^/]+)|blobs/({DIGEST})|blobs/uploads/)")
-_RECEIVED: Final = "push:"  # journal key prefix; the value is the digest that awaits upload under a tag
-_NOTHING_TO_UPLOAD: Final = ""  # replaces that digest once the image is uploaded or discarded
+_JOURNAL_PREFIX: Final = "push:"
 _ANSWER_S: Final = 10.0
 
 
@@ -57,12 +56,12 @@ class RegistryPushes:
         self._registries = store.registries
         self.blobs = store.files.scope(f"push {assign.attempt_id}")
         self._is_trusted = assign.is_trusted
-        self._notes = notebook
+        self._received = _ReceivedImages(notebook)
         self._is_nested = is_nested
         # The images that running builds will send to the gateway, each with the agent's client for its repository. The
         # client is None if the agent cannot reach the registry. The gateway then redirects the push.
         self._expected: dict[ImageReference, ImageRepository | None] = {}
-        self._redirected = ""  # the registry of the last redirect
+        self._last_redirected_registry = ""
         self._unreachable: dict[str, RegistryError] = {}  # by registry
         #: Why the agent could not push to a registry, for each push that it has left to the engine for that reason.
         self.failures: dict[ImageReference, RegistryError] = {}
@@ -109,18 +108,18 @@ class RegistryPushes:
         document, to which the tags will point. Return False, and change nothing, if the gateway has not received one of
         the tags because the engine pushed that tag directly.
         """
-        keys = [_key_of(parse_reference(tag)) for tag in options.tags]
-        if not all(map(self._notes.read, keys)):
+        images = [parse_reference(tag) for tag in options.tags]
+        if not all(map(self._received.digest_of, images)):
             return False
         digests = [await self.blobs.put(content) for content in documents.values()]
-        for key in keys:
-            self._notes.write(key, digests[0])
+        for image in images:
+            self._received.put(image, digests[0])
         return True
 
     async def upload(self, name: str, options: BuildOptions) -> None:
         """Push the image that was received as `name`, if any. Raises ExecutionError on failure."""
         reference = parse_reference(name)
-        if digest := self._notes.read(_key_of(reference)):
+        if digest := self._received.digest_of(reference):
             auth = options.logins.get(reference.registry)
             try:
                 await self._registries.destination(reference, auth).push(self.blobs, digest, [reference.tag])
@@ -130,7 +129,7 @@ class RegistryPushes:
                 is_rejected = isinstance(error, RegistryError) and error.status and not error.is_outage
                 reason = f"image {name} could not be pushed: {mask_password(str(error), auth)}"
                 raise ExecutionError(FailureClass.FAILURE if is_rejected else FailureClass.PULL, reason) from None
-            self._notes.write(_key_of(reference), _NOTHING_TO_UPLOAD)
+            self._received.remove(reference)
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
@@ -143,33 +142,34 @@ class RegistryPushes:
         return response
 
     async def _answer(self, request: web.BaseRequest) -> web.Response:
-        """Answer one request of a push, or redirect it if no running build expects its repository.
-
-        HEAD asks whether the registry has a blob already, POST starts an upload, and PUT sends a blob or a manifest.
-        """
+        """Answer one request of a push, or redirect it if no running build expects its repository."""
         if request.method == "GET":  # BuildKit's cache import tries the push host too, and moves on after a 404
             return web.Response(status=404)
         registry, path = self._registry_and_path_of(request)
         route = _ROUTE.fullmatch(path)
-        # A path that matches no route is redirected below. "unknown" is a placeholder that makes its reference valid.
-        name, manifest, blob = route.groups("") if route else ("unknown", "", "")
-        place = replace(parse_reference(f"{registry}/{name}"), tag="")  # the repository, such as `ghcr.io/acme/app`
-        tagged = replace(place, tag=manifest)  # the same with the manifest's tag, such as `ghcr.io/acme/app:1.0`
-        repository = self._expected_repository(place)
-        if route is None or repository is None:
-            return self._redirect(tagged, path, request.rel_url.raw_query_string)
-        if request.method == "POST":
+        if route is None:  # "unknown" is a placeholder that makes the reference valid
+            return self._redirect(_untagged(f"{registry}/unknown"), path, request.rel_url.raw_query_string)
+        name, manifest, blob = route.groups("")
+        target = _PushTarget(_untagged(f"{registry}/{name}"), manifest, blob)
+        client = self._expected_repository(target.repository)
+        if client is None:
+            return self._redirect(target.image, path, request.rel_url.raw_query_string)
+        if request.method == "POST":  # starts an upload
             return web.Response(status=202, headers={"Location": request.path})
-        if request.method != "PUT":
-            if blob and await _has_blob(repository, blob):
-                return web.Response()
-            return web.Response(status=404)
-        is_tag = manifest != "" and ":" not in manifest  # a digest contains a colon
-        if is_tag and tagged not in self._expected:
-            raise RegistryError(f"a `build` step is pushing to {place}: push {tagged} after that step")
+        if request.method == "PUT":
+            return await self._receive(request, target)
+        # HEAD asks whether the registry has a blob already.
+        exists = target.blob != "" and await _has_blob(client, target.blob)
+        return web.Response(status=200 if exists else 404)
+
+    async def _receive(self, request: web.BaseRequest, target: _PushTarget) -> web.Response:
+        """Store the blob or the manifest in the body of a request."""
+        image = target.image
+        if target.is_tag and image not in self._expected:
+            raise RegistryError(f"a `build` step is pushing to {target.repository}: push {image} after that step")
         digest = await self.blobs.store(partial(copy_body, request))
-        if tagged in self._expected:  # the tag's manifest has arrived, so `upload` has an image to push
-            self._notes.write(_key_of(tagged), digest)
+        if image in self._expected:  # the tag's manifest has arrived, so `upload` has an image to push
+            self._received.put(image, digest)
         return web.Response(status=201, headers={"Docker-Content-Digest": digest})
 
     def _registry_and_path_of(self, request: web.BaseRequest) -> tuple[str, str]:
@@ -179,7 +179,7 @@ class RegistryPushes:
             return unquote(found[1]), found[2]
         # After a redirect, the registry may give the engine a relative upload URL. The engine sends that path to the
         # gateway, without the prefix `/push/REGISTRY`.
-        return self._redirected, request.rel_url.raw_path
+        return self._last_redirected_registry, request.rel_url.raw_path
 
     def _expected_repository(self, untagged: ImageReference) -> ImageRepository | None:
         """Return the client for a repository that a running build pushes to, or None if the engine must push there."""
@@ -189,12 +189,13 @@ class RegistryPushes:
         return None
 
     def _redirect(self, reference: ImageReference, path: str, query: str) -> web.Response:
-        if self._notes.read(_key_of(reference)):  # a failed build has left an image under this tag
-            self._notes.write(_key_of(reference), _NOTHING_TO_UPLOAD)
+        """Send the engine to the registry itself."""
+        if self._received.digest_of(reference):  # a failed build has left an image under this tag
+            self._received.remove(reference)
         if error := self._unreachable.get(reference.registry):
             self.failures[replace(reference, tag="")] = error
         origin = self._registries.destination(reference, None).origin.rstrip("/")
-        self._redirected = reference.registry
+        self._last_redirected_registry = reference.registry
         # Drop `ns=REGISTRY`. The engine has added it only because it takes the gateway for a mirror.
         query = "&".join(one for one in query.split("&") if not one.startswith("ns="))
         location = f"{origin}{path}?{query}" if query else f"{origin}{path}"
@@ -214,6 +215,41 @@ class RegistryPushes:
         return registry not in self._unreachable
 
 
+class _PushTarget(NamedTuple):
+    """What a request of a push refers to."""
+
+    repository: ImageReference  # without a tag, such as `ghcr.io/acme/app`
+    manifest: str = ""  # a tag or a digest, if the request is for a manifest
+    blob: str = ""  # a digest, if the request is for a blob
+
+    @property
+    def image(self) -> ImageReference:
+        """Return the repository with the manifest as its tag, such as `ghcr.io/acme/app:1.0`."""
+        return replace(self.repository, tag=self.manifest)
+
+    @property
+    def is_tag(self) -> bool:
+        return self.manifest != "" and ":" not in self.manifest  # a digest contains a colon
+
+
+class _ReceivedImages:
+    """The images that await their upload. They are recorded in the attempt's journal, to survive a restart."""
+
+    def __init__(self, notes: AttemptNotes) -> None:
+        self._notes = notes
+
+    def digest_of(self, image: ImageReference) -> str | None:
+        """Return the digest to upload under an image's tag. It is empty or None if there is nothing to upload."""
+        digest: str | None = self._notes.read(_key_of(image))
+        return digest
+
+    def put(self, image: ImageReference, digest: str) -> None:
+        self._notes.write(_key_of(image), digest)
+
+    def remove(self, image: ImageReference) -> None:
+        self._notes.write(_key_of(image), "")
+
+
 async def _has_blob(repository: ImageRepository, digest: str) -> bool:
     """Return whether the registry confirms in time that it has a blob."""
     with suppress(TimeoutError):
@@ -222,5 +258,9 @@ async def _has_blob(repository: ImageRepository, digest: str) -> bool:
     return False
 
 
+def _untagged(name: str) -> ImageReference:
+    return replace(parse_reference(name), tag="")
+
+
 def _key_of(reference: ImageReference) -> str:
-    return _RECEIVED + digest_of(str(reference).encode())  # a name may contain a secret
+    return _JOURNAL_PREFIX + digest_of(str(reference).encode())  # a name may contain a secret

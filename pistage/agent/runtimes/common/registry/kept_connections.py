@@ -15,6 +15,7 @@ from pistage.background import fail_future, finish_even_if_cancelled, running, w
 from pistage.value import Frozen
 
 T = TypeVar("T")
+_Request = Callable[[aiohttp.ClientSession], Awaitable[T]]
 
 #: How long a connection is used, however busy it is. After a DNS change, the old server may still report old digests.
 LIFETIME_S: Final = 300.0
@@ -41,7 +42,7 @@ class KeptConnections:
 
     def __init__(self, open_session: Callable[[], aiohttp.ClientSession]) -> None:
         self._open_session = open_session
-        self._idle: dict[aiohttp.ClientSession, _Label] = {}  # least recently used first
+        self._idle: dict[aiohttp.ClientSession, _SessionFacts] = {}  # least recently used first
         self._busy: set[aiohttp.ClientSession] = set()
 
     async def send(self, origin: str, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]) -> T:
@@ -51,41 +52,43 @@ class KeptConnections:
         slow, `ask` is called again with a new session. The answer that arrives first is returned.
         """
         await self._close_expired()
-        if not (candidates := self._idle_for(origin)):
+        idle_sessions = self._idle_for(origin)
+        if not idle_sessions:
             return await self._use_new(origin, ask)
-
-        async def on_kept() -> T | None:
-            """Ask on the most recently used session. Return None if a new connection should be tried."""
-            if not (idle := self._idle_for(origin)):  # a concurrent check has taken it
-                return await self._use_new(origin, ask)
-            try:
-                newest = idle[-1]
-                return await self._use(newest, self._idle.pop(newest), ask)
-            except RegistryError as error:
-                if not _may_be_connection_fault(error):
-                    raise
-                return None
-
-        async def on_new() -> T:
-            # The other kept sessions have been idle for longer than the one that failed or is slow, so drop them too.
-            await self._close(*(one for one in candidates if one in self._idle))
-            return await self._use_new(origin, ask)
-
-        return await hedged(on_kept, on_new)
+        return await hedged(lambda: self._try_idle(origin, ask), lambda: self._replace_idle(idle_sessions, origin, ask))
 
     async def close(self) -> None:
         """Close all connections."""
         await self._close(*self._idle, *self._busy)
 
     def _idle_for(self, origin: str) -> list[aiohttp.ClientSession]:
-        return [session for session, label in self._idle.items() if label.origin == origin]
+        return [session for session, facts in self._idle.items() if facts.origin == origin]
 
-    async def _use_new(self, origin: str, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]) -> T:
-        return await self._use(self._open_session(), _Label(origin=origin, opened_s=time.monotonic()), ask)
+    async def _try_idle(self, origin: str, ask: _Request[T]) -> T | None:
+        """Call `ask` with the most recently used session. Return None if a new connection should be tried."""
+        idle_sessions = self._idle_for(origin)
+        if not idle_sessions:  # a concurrent check has taken the last one
+            return await self._use_new(origin, ask)
+        newest = idle_sessions[-1]
+        try:
+            return await self._use(newest, self._idle.pop(newest), ask)
+        except RegistryError as error:
+            if _may_be_connection_fault(error):
+                return None
+            raise
 
-    async def _use(
-        self, session: aiohttp.ClientSession, label: _Label, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]
-    ) -> T:
+    async def _replace_idle(self, sessions: list[aiohttp.ClientSession], origin: str, ask: _Request[T]) -> T:
+        """Close those of `sessions` that are still idle, and call `ask` with a new session.
+
+        They have been idle for longer than the session that has failed or is slow, so they are probably broken too.
+        """
+        await self._close(*(session for session in sessions if session in self._idle))
+        return await self._use_new(origin, ask)
+
+    async def _use_new(self, origin: str, ask: _Request[T]) -> T:
+        return await self._use(self._open_session(), _SessionFacts(origin=origin, opened_s=time.monotonic()), ask)
+
+    async def _use(self, session: aiohttp.ClientSession, facts: _SessionFacts, ask: _Request[T]) -> T:
         """Call `ask` with `session`, and keep the session only if the registry has answered."""
         self._busy.add(session)
         has_answered = False
@@ -98,7 +101,7 @@ class KeptConnections:
         finally:
             self._busy.discard(session)
             if has_answered and not session.closed:
-                self._idle[session] = label
+                self._idle[session] = facts
                 surplus = list(self._idle)[:-_IDLE_SESSIONS_MAX]
                 await self._close(*surplus)
             else:
@@ -107,7 +110,7 @@ class KeptConnections:
 
     async def _close_expired(self) -> None:
         oldest_s = time.monotonic() - LIFETIME_S
-        await self._close(*(session for session, label in self._idle.items() if label.opened_s <= oldest_s))
+        await self._close(*(session for session, facts in self._idle.items() if facts.opened_s <= oldest_s))
 
     async def _close(self, *sessions: aiohttp.ClientSession) -> None:
         for session in sessions:
@@ -117,7 +120,7 @@ class KeptConnections:
 
 
 async def hedged(quick: Callable[[], Awaitable[T | None]], sure: Callable[[], Awaitable[T]]) -> T:
-    """Call `quick`, and also `sure` once `quick` has returned None or has taken half a second.
+    """Make a hedged request: call `quick`, and also `sure` once `quick` has given up or has taken half a second.
 
     `quick` returns None to give up. Otherwise the call that ends first decides the outcome: its result is returned or
     its error is raised, and the other call is cancelled.
@@ -125,7 +128,7 @@ async def hedged(quick: Callable[[], Awaitable[T | None]], sure: Callable[[], Aw
     outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     has_given_up = asyncio.Event()
 
-    async def settle(call: Callable[[], Awaitable[T | None]]) -> None:
+    async def run_for_outcome(call: Callable[[], Awaitable[T | None]]) -> None:
         try:
             result = await call()
         except Exception as error:
@@ -136,11 +139,11 @@ async def hedged(quick: Callable[[], Awaitable[T | None]], sure: Callable[[], Aw
         elif not outcome.done():
             outcome.set_result(result)
 
-    async def fall_back() -> None:
+    async def run_sure_after_head_start() -> None:
         await wait_at_most(has_given_up, _HEAD_START_S)
-        await settle(sure)
+        await run_for_outcome(sure)
 
-    async with running(settle(quick), fall_back()):
+    async with running(run_for_outcome(quick), run_sure_after_head_start()):
         return await outcome
 
 
@@ -150,7 +153,7 @@ def _may_be_connection_fault(error: RegistryError) -> bool:
     return not has_http_status or error.status in _CONNECTION_STATUSES
 
 
-class _Label(Frozen):
+class _SessionFacts(Frozen):
     """The registry that a session serves, and the monotonic time at which the session was opened."""
 
     origin: str

@@ -2,6 +2,9 @@
 
 A clock is described by its *base*: the time that it showed when this machine booted. The base is constant while both
 clocks run normally, and changes when one of them is set. All times are in milliseconds, and wall clock times are UTC.
+
+For example, if a peer's clock shows 12:10 when this machine has been up for ten minutes, its base is 12:00. If that
+clock is then set an hour ahead, its base becomes 13:00.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ _FRESH_MS: Final = 60_000
 #: How long a clock that jumped must be stable before it is trusted, if there is no majority to compare it with.
 SETTLING_MS: Final = 10_000
 #: How long a clock that jumped forward must stay ahead before its time is trusted for deleting data.
-_SURE_AFTER_MS: Final = 3_600_000
+_FORWARD_JUMP_DELAY_MS: Final = 3_600_000
 #: How long after boot a machine's clock may still be wrong because NTP has not set it yet.
 STARTING_MS: Final = 120_000
 
@@ -78,8 +81,8 @@ class ClockAgreement:
     """
 
     def __init__(self, held: int | None = None) -> None:
-        self._held = held  # the base that is trusted at present
-        self._set_to: _Jump | None = None  # a jump that has yet to settle
+        self._trusted_base_ms = held
+        self._unsettled_jump: _Jump | None = None
         self._is_by_majority = False
 
     def look(self, own: int, others: Collection[int], now_ms: int, *, witness: int | None = None) -> int:
@@ -91,26 +94,29 @@ class ClockAgreement:
         clock that is closer to `witness` wins.
         """
         clocks = sorted((own, *others))
-        # Choose the median. An even number of clocks has two medians, and the median nearer to the earlier choice wins.
+        # An even number of clocks has two medians. The one nearer to the earlier choice wins.
         low_median = clocks[(len(clocks) - 1) // 2]
         high_median = clocks[len(clocks) // 2]
-        tie_breaker = next(base for base in (self._held, witness, own) if base is not None)
-        wanted = min(low_median, high_median, key=lambda base: abs(base - tie_breaker))
-        if _agree(wanted, own):
-            wanted = own
+        tie_breaker = next(base for base in (self._trusted_base_ms, witness, own) if base is not None)
+        median = min(low_median, high_median, key=lambda base: abs(base - tie_breaker))
+        candidate = own if _agree(median, own) else median
         self._is_by_majority = len(clocks) > 2 and _agree(high_median, low_median)
-        if self._held is None or self._is_by_majority or _agree(wanted, self._held):
-            return self._trust(wanted)
-        # The clock has jumped, and no majority confirms its new time. Keep the earlier choice until the jump settles.
-        if self._set_to is None or not _agree(wanted, self._set_to.base_ms):
-            self._set_to = _Jump(base_ms=wanted, seen_ms=now_ms)
-        elif now_ms - self._set_to.seen_ms >= SETTLING_MS:
-            return self._trust(wanted)
-        return self._held
+        return self._trust_unless_jumped(candidate, now_ms)
+
+    def _trust_unless_jumped(self, base_ms: int, now_ms: int) -> int:
+        """Return the base to trust: `base_ms`, unless it is a recent jump that no majority confirms."""
+        if self._trusted_base_ms is None or self._is_by_majority or _agree(base_ms, self._trusted_base_ms):
+            return self._trust(base_ms)
+        jump = self._unsettled_jump
+        if jump is None or not _agree(base_ms, jump.base_ms):
+            self._unsettled_jump = _Jump(base_ms=base_ms, seen_ms=now_ms)
+            return self._trusted_base_ms
+        has_settled = now_ms - jump.seen_ms >= SETTLING_MS
+        return self._trust(base_ms) if has_settled else self._trusted_base_ms
 
     def _trust(self, base_ms: int) -> int:
-        self._held = base_ms
-        self._set_to = None
+        self._trusted_base_ms = base_ms
+        self._unsettled_jump = None
         return base_ms
 
     def is_sure(self, now_ms: int) -> bool:
@@ -119,7 +125,7 @@ class ClockAgreement:
         A clock is reliable if a majority of the known clocks agrees with it. Without a majority, the clock must not
         have jumped recently, and this machine must not have booted recently.
         """
-        return self._is_by_majority or (self._set_to is None and now_ms > STARTING_MS)
+        return self._is_by_majority or (self._unsettled_jump is None and now_ms > STARTING_MS)
 
 
 class ConservativeBase:
@@ -143,7 +149,7 @@ class ConservativeBase:
         if is_ahead:
             if self._ahead_since is None:
                 self._ahead_since = now_ms
-            if now_ms - self._ahead_since < _SURE_AFTER_MS:
+            if now_ms - self._ahead_since < _FORWARD_JUMP_DELAY_MS:
                 return
         self.base_ms = base_ms
         self._ahead_since = None

@@ -1,7 +1,12 @@
 """Writes an imported matrix, and the templates and conditions that distinguish its matrix jobs.
 
 A converter knows every matrix job, so it evaluates the other tool's expressions for each job by that tool's rules. This
-module only expresses the results in Pistage syntax.
+module only expresses the results in Pistage syntax. A job is identified by its index. For example, given the rows
+
+    0: {os: linux, v: 20}    1: {os: linux, v: 22}    2: {os: mac, v: 22}
+
+the texts {0: "node:20", 1: "node:22", 2: "node:22"} give the template `node:{{ .matrix.v }}`, and the jobs 0 and 1 give
+a condition on `.matrix.os` alone.
 """
 
 from __future__ import annotations
@@ -68,42 +73,46 @@ class MatrixRows:
             return "false"
         if len(wanted) == len(jobs):
             return "true"
-        outcomes = {job: str(job in wanted) for job in jobs}  # "True" or "False", because `_deciding` compares strings
-        names = self._deciding(outcomes)
-        if len(names) > 1:  # one alternative for each wanted job, such as `.matrix.os == 'a' and .matrix.v == '1'`
-            return either(both(among(f".matrix.{name}", [self.rows[job][name]]) for name in names) for job in wanted)
-        # One variable decides. List its wanted values or exclude the others, whichever is shorter.
-        name = names[0]
-        taken = [self.rows[job][name] for job in wanted]
-        others = [self.rows[job][name] for job in jobs if job not in wanted]
-        expression = f".matrix.{name}"
-        return among(expression, taken) if len(set(taken)) <= len(set(others)) else negated(among(expression, others))
+        outcomes = {job: str(job in wanted) for job in jobs}  # "True" or "False", since `ByJob` holds strings
+        names = self._deciding_variables(outcomes)
+        if len(names) <= 1:
+            return self._condition_on(names[0], wanted, jobs)
+        # One alternative for each wanted job, such as `.matrix.os == 'a' and .matrix.v == '1'`.
+        return either(both(among(f".matrix.{name}", [self.rows[job][name]]) for name in names) for job in wanted)
 
     def template(self, texts: ByJob) -> str:
         """Build one template that renders to a different string in each matrix job, by reading `.matrix`.
 
-        `texts` maps each job to its wanted string. The form that suits the most jobs, such as `node:{{ .matrix.v }}`,
-        is the default. The other jobs get branches: `{% if … %}alpine{% else %}node:{{ .matrix.v }}{% endif %}`.
+        `texts` maps each job to its wanted string. The template that suits the most jobs is the default. The other jobs
+        get branches: `{% if … %}alpine{% else %}node:{{ .matrix.v }}{% endif %}`.
         """
         if len(set(texts.values())) == 1:
             return escaped(next(iter(texts.values())))
-        name = self.name_of(texts) or self._deciding(texts)[0]
-        forms = {job: self._forms(text, name, self.rows[job][name]) for job, text in texts.items()}
-        form_counts = Counter(form for of_job in forms.values() for form in of_job)
-        default_form, _ = form_counts.most_common(1)[0]
-        others: dict[str, list[int]] = {}  # the jobs that the default does not suit, by their text
+        name = self.name_of(texts) or self._deciding_variables(texts)[0]
+        candidates = {job: self._candidate_templates(text, name, self.rows[job][name]) for job, text in texts.items()}
+        counts = Counter(template for of_job in candidates.values() for template in of_job)
+        default, _ = counts.most_common(1)[0]
+        exceptions: dict[str, list[int]] = {}  # the jobs that the default does not suit, by their text
         for job in texts:
-            if default_form not in forms[job]:
-                others.setdefault(escaped(texts[job]), []).append(job)
-        if not others:
-            return default_form
+            if default not in candidates[job]:
+                exceptions.setdefault(escaped(texts[job]), []).append(job)
+        if not exceptions:
+            return default
         branches = ""
-        for text, jobs in others.items():
+        for text, jobs in exceptions.items():
             keyword = "elif" if branches else "if"
             branches += f"{{% {keyword} {self.condition(jobs, texts)} %}}{text}"
-        return f"{branches}{{% else %}}{default_form}{{% endif %}}"
+        return f"{branches}{{% else %}}{default}{{% endif %}}"
 
-    def _forms(self, text: str, name: str, value: str) -> list[str]:
+    def _condition_on(self, name: str, wanted: Collection[int], jobs: Collection[int]) -> str:
+        """Return a condition that lists the wanted values of a variable, or excludes the others if they are fewer."""
+        wanted_values = [self.rows[job][name] for job in wanted]
+        other_values = [self.rows[job][name] for job in jobs if job not in wanted]
+        if len(set(wanted_values)) <= len(set(other_values)):
+            return among(f".matrix.{name}", wanted_values)
+        return negated(among(f".matrix.{name}", other_values))
+
+    def _candidate_templates(self, text: str, name: str, value: str) -> list[str]:
         """Return candidate templates that render to `text` in a job whose matrix variable `name` is `value`.
 
         The best candidate comes first. Templates that read the matrix variable are preferred to the literal text,
@@ -111,40 +120,39 @@ class MatrixRows:
         """
         # The second expression covers a version such as `18.x` that appears in the text as `18`.
         parts = {f".matrix.{name}": value, f".matrix.{name} | replace('.x', '')": value.replace(".x", "")}
-        forms = []
+        templates = []
         for expression, part in parts.items():
             if part and part in text:
                 before, _, after = text.rpartition(part)
-                forms.append(f"{escaped(before)}{{{{ {expression} }}}}{escaped(after)}")
+                templates.append(f"{escaped(before)}{{{{ {expression} }}}}{escaped(after)}")
         if text == value == "":
-            forms.append(f"{{{{ .matrix.{name} }}}}")
-        return [*forms, escaped(text)]
+            templates.append(f"{{{{ .matrix.{name} }}}}")
+        return [*templates, escaped(text)]
 
-    def _deciding(self, texts: ByJob) -> list[str]:
+    def _deciding_variables(self, texts: ByJob) -> list[str]:
         """Return the matrix variables that determine which string of `texts` a job gets.
 
         For example, in a matrix over `os` and `node`, the result is `["node"]` if the strings differ only by the
         version of Node. No variable can be left out of the result.
         """
-
-        def decide(names: Sequence[str]) -> bool:
-            """Return whether jobs with equal values of these variables always have the same string."""
-            text_by_values: dict[tuple[str, ...], str] = {}
-            for job, text in texts.items():
-                values = tuple(self.rows[job][name] for name in names)
-                if text_by_values.setdefault(values, text) != text:
-                    return False
-            return True
-
-        if not decide(self.names):
+        if not self._do_variables_decide(self.names, texts):
             raise NotConvertedError("it differs between matrix jobs that have the same values here")
         # Start with a single variable if one suffices, otherwise with all. Then drop each that is not needed.
-        names = next(([name] for name in self.names if decide([name])), self.names)
-        for name in names[::-1]:
-            fewer = [one for one in names if one != name]
-            if decide(fewer):
+        names = next(([name] for name in self.names if self._do_variables_decide([name], texts)), self.names)
+        for dropped in names[::-1]:
+            fewer = [name for name in names if name != dropped]
+            if self._do_variables_decide(fewer, texts):
                 names = fewer
         return names
+
+    def _do_variables_decide(self, names: Sequence[str], texts: ByJob) -> bool:
+        """Return whether jobs with equal values of the variables `names` always have the same string."""
+        text_by_values: dict[tuple[str, ...], str] = {}
+        for job, text in texts.items():
+            values = tuple(self.rows[job][name] for name in names)
+            if text_by_values.setdefault(values, text) != text:
+                return False
+        return True
 
 
 def _varies(name: str, rows: Sequence[Mapping[str, str]]) -> bool:

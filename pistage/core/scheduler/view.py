@@ -1,22 +1,19 @@
 """The scheduler's in-memory view of the cluster: queued tasks and agents, updated with each state change.
 
-It follows the replicated state through `take`. It also tracks which agents are connected, and which placements are
-decided but not yet committed.
+A task passes through the view in these stages:
 
-The module uses these terms:
+1. Queued: `take` receives it from the replicated state.
+2. Ready: from its `ready_at` on, it also stands in a line, sorted by its `place`.
+3. Tentative: `place` has assigned it to an agent and reserved its resources. `give_back` undoes that.
+4. Committed: `take` receives its attempt, which holds the resources until it ends.
 
-- A *shape* is a group of tasks with the same project and the same requirements on an agent.
-- A *band* is the unit of fair scheduling: the tasks of one project, user, queue and priority. Untrusted runs and
-  backfill runs have their own bands.
-- A *gate* holds the concurrency groups, with their limits, that can keep a task from starting.
-- A *line* is a sorted queue of tasks with the same shape, band and gate. A task's *place* is its sort key there.
-  The verb *to place* is unrelated, and means to assign a task to an agent.
-- A *gang* is a group of tasks that must share an agent. Once that agent is chosen, it is the *pin* of their shape.
-- A *run slot* is a run's share of the limits on concurrent runs. A *parked* run only waits, for example for an
-  approval. It keeps its slot in its concurrency group, but not in its queue or project.
-- A *task slot* (`task.slot`) is a task's share of the limit of its own concurrency group, the *task group*.
-- A *starving* task has waited so long that an agent, or a part of its project's quota, is *kept* (reserved) for it.
-- *Hints* are facts from earlier runs, such as durations, that help to order and place tasks.
+A *line* holds the tasks that the scheduler can treat alike, because they agree in three things:
+
+- The *shape*: their project and their requirements on an agent. Tasks that must share an agent form a *gang*. Once that
+  agent is chosen, it is the *pin* of their shape.
+- The *band*, which is the unit of fair scheduling: their project, user, queue and priority. Untrusted runs and backfill
+  runs have their own bands.
+- The *gate*: the concurrency groups, with their limits, that can keep them from starting.
 
 A scheduling pass looks only at the shapes in `due`. Every change that could make a queued task placeable must therefore
 add its shape there, usually through `_note_due_if_open`.
@@ -42,13 +39,19 @@ from pistage.core.scheduler.task_queues import Band, ConcurrencyGate, RunLimits,
 from pistage.value import Mutable, replace
 
 _IDLE_BANDS_MAX = 1_000
-_STALE_MAX = 4_096
+_STALE_TIMERS_MAX = 4_096
 _EXPIRE_AGAIN_MS = 1000
 _NO_AGENT = ""  # in place of an agent id; no agent has this id
 #: A task with one of these features leaves data on its agent, which later runs can use there.
 _FEATURES_WITH_LOCAL_DATA = frozenset((Feature.CHECKOUT, Feature.FILES, Feature.BUILD))
-_OPEN = ConcurrencyGate()  # no concurrency group holds the tasks back, but limits of their queue or project can
-_BEGUN = ConcurrencyGate(is_begun=True)  # the tasks' runs have started, so no limit on runs holds them back
+_NO_GROUP_GATE = (
+    ConcurrencyGate()
+)  # no concurrency group holds the tasks back, but limits of their queue or project can
+_STARTED_RUN_GATE = ConcurrencyGate(is_begun=True)  # the tasks' runs have started, so no limit on runs holds them back
+
+_GangId = tuple[str, str]  # the run's id and the gang's name
+_Timer = tuple[int, str, int]  # a time, and the run id and position of the task that it is for
+_LineSet = dict[WaitingLine, None]  # an ordered set
 
 
 class QueuedTask(Mutable, kw_only=False, eq=False):
@@ -81,39 +84,49 @@ class View:
     """The scheduler's in-memory model of queued tasks, agents and limits, on which `decide` works. Not thread-safe."""
 
     def __init__(self) -> None:
+        self._now = 0
         self.fleet = Fleet()
-        self.shapes = Shapes()
         self.queues: dict[str, QueueSettings] = {}
+
+        # The queued tasks.
+        self._waiting: dict[str, dict[int, QueuedTask]] = {}  # by run id, then by position
+        self._waiting_count = 0
+        self._later: list[_Timer] = []  # a heap of the times at which tasks become ready
+        self._expiring: list[_Timer] = []  # a heap of the times at which tasks time out
+
+        # Their lines, by shape, by band, by the concurrency group of the runs, and by that of the tasks.
+        self.shapes = Shapes()
         self.bands: dict[BandKey, Band] = {}
-        self.gates = RunLimits()  # tracks the run slots and task slots in use, and so tells whether a gate is open
-        self.held = QuotaBlockedShapes()  # the shapes that their project's quota holds back
+        self._bands_max = _IDLE_BANDS_MAX  # with this many bands, `_band` deletes the empty ones
+        self._lines_of_group: dict[str, _LineSet] = {}
+        self._lines_of_task_group: dict[str, _LineSet] = {}
+
+        # The work of the next scheduling pass, `decide`.
         self.due: dict[Shape, None] = {}  # the shapes in which a task may be placeable, as an ordered set
-        # The scheduling pass, `decide`, reads and resets the next two.
         self.joined: list[WaitingLine] = []  # lines that have gained tasks, or whose gate has opened
-        self.keeping_due = 0  # when to check again for starving tasks that need something kept for them
+        self.keeping_due = 0  # when to check again whether a task has waited so long that it needs a reservation
+
+        # The limits. `gates` counts the runs and tasks that hold a slot, including those of tentative placements.
+        self.gates = RunLimits()
+        self.held = QuotaBlockedShapes()  # the shapes that their project's quota holds back
+
+        # The tentative placements.
+        self._tentative: dict[TaskId, TentativePlacement] = {}
+        self._tentative_gangs: dict[_GangId, str] = {}  # the id of each gang's agent
+
+        # The committed placements.
+        self._reservations: dict[str, Reservation] = {}  # by attempt id
+        self._active_runs: set[str] = set()  # the runs that have started, and are neither parked nor finished
+        self._gangs: dict[str, dict[str, str]] = {}  # run id -> gang name -> the id of its agent, or `_NO_AGENT`
+        self._volumes: dict[str, dict[str, str]] = {}  # run id -> attempt with volumes -> the id of its agent
+
+        # Hints are facts from earlier runs, such as durations, that help to order and place tasks.
         self.wants_history: dict[str, None] = {}  # runs in which hints could matter; answer with `remember`
         self._history: dict[str, Sequence[RunHints]] = {}  # by unfinished run
-        self._waiting: dict[str, dict[int, QueuedTask]] = {}  # by run id, then by position
-        self._count = 0  # the tasks in `_waiting`
-        # The lines by the concurrency group of their runs, and by that of their tasks, as ordered sets.
-        self._lines_of_group: dict[str, dict[WaitingLine, None]] = {}
-        self._lines_of_task_group: dict[str, dict[WaitingLine, None]] = {}
-        # Run id -> gang name -> the id of the agent with the gang's networks and volumes, or `_NO_AGENT`.
-        self._gangs: dict[str, dict[str, str]] = {}
-        self._gangs_to_be: dict[tuple[str, str], str] = {}  # like `_gangs`, for placements that are not committed yet
-        self._volumes: dict[str, dict[str, str]] = {}  # run -> attempt with volumes -> its agent
-        self._attempts: dict[str, Reservation] = {}  # the resources of each committed placement, by attempt id
-        self._tentative: dict[TaskId, TentativePlacement] = {}
-        # The runs whose start is committed. `gates.begun` also has the runs that a tentative placement has started.
-        self._begun: set[str] = set()
-        self._bands_max = _IDLE_BANDS_MAX  # with this many bands, `_band` deletes the empty ones
-        self._later: list[tuple[int, str, int]] = []  # heap of (ready_at, run id, position)
-        self._expiring: list[tuple[int, str, int]] = []  # heap of (expires_at, run id, position)
-        self._now = 0
 
     def __len__(self) -> int:
         """Return the number of queued tasks."""
-        return self._count
+        return self._waiting_count
 
     @property
     def in_flight(self) -> int:
@@ -136,7 +149,7 @@ class View:
         agent = self.fleet.agents.get(agent_id)
         if agent is not None and agent.pins_tasks:
             return agent.info.id
-        return self._gangs_to_be.get((task.run_id, task.gang))
+        return self._tentative_gangs.get((task.run_id, task.gang))
 
     def waiting_beside_volumes(self, agent_ids: set[str]) -> list[tuple[QueuedTask, str]]:
         """Find the queued tasks whose runs have volumes on one of the agents in `agent_ids`.
@@ -180,26 +193,17 @@ class View:
             case ch.AttemptPlaced():
                 self._commit_placement(change)
             case ch.AttemptEnded(attempt_id=attempt_id):
-                if held := self._attempts.pop(attempt_id, None):
+                if held := self._reservations.pop(attempt_id, None):
                     self._free(held)
             case ch.AttemptReturned(run_id=run_id, attempt_id=attempt_id):
                 self._volumes.get(run_id, {}).pop(attempt_id, None)
             case ch.GangBound(run_id=run_id, gang=gang, agent_id=bound):
                 self._gangs.setdefault(run_id, {})[gang] = bound or _NO_AGENT
                 self._move_gang((run_id, gang))
-            case ch.RunActivated(run_id=run_id, queue=queue, group=group, project=project):
-                self._begun.add(run_id)
-                self.gates.parked.pop(run_id, None)
-                self._hold_run_slot(run_id, queue, group, project)
-                if change.is_apart:
-                    # An untrusted or backfill run. The limits of queues and projects do not count it when an ordinary
-                    # run wants to start, so such a run may now find a free slot.
-                    self.gates.apart.add(run_id)
-                    self._note_free_run_slot(queue, group, project)
+            case ch.RunActivated():
+                self._activate_run(change)
             case ch.RunParked(run_id=run_id):
-                self._begun.discard(run_id)
-                self.gates.parked[run_id] = self.gates.begun[run_id]
-                self._release_run_slot(run_id)  # a run in `gates.parked` keeps the slot in its group
+                self._park_run(run_id)
             case ch.RunEnded(run_id=run_id):
                 self._end_run(run_id)
             case ch.AgentChanged():
@@ -214,7 +218,7 @@ class View:
             case ch.ProjectChanged():
                 self._change_project(change)
             case ch.StorageUseChanged(project=project):
-                self._change_stored(self.fleet.project_of(project), change)
+                self._change_storage_use(self.fleet.project_of(project), change)
             case _:
                 assert_never(change)
 
@@ -285,7 +289,7 @@ class View:
         self.gates.slots.take(task.id, task.slot)
         self._hold_run_slot(task.run_id, task.queue, task.group, task.project)
         if gang is not None and self.gang_agent(task) is None:
-            self._gangs_to_be[gang] = agent.info.id
+            self._tentative_gangs[gang] = agent.info.id
             self._move_gang(gang)
 
     def give_back(self, task: TaskId) -> None:
@@ -297,12 +301,12 @@ class View:
             return
         self._free(tentative.held)
         run_id, _ = task
-        if run_id not in self._begun:
+        if run_id not in self._active_runs:
             # Release the run's slot even if it has other uncommitted placements: those are likely to be rejected too.
             self._release_run_slot(run_id)
         gang = tentative.gang
-        if gang in self._gangs_to_be and not any(other.gang == gang for other in self._tentative.values()):
-            del self._gangs_to_be[gang]
+        if gang in self._tentative_gangs and not any(other.gang == gang for other in self._tentative.values()):
+            del self._tentative_gangs[gang]
             self._move_gang(gang)
         if tentative.task is not None:
             self._queue(tentative.task)
@@ -333,7 +337,7 @@ class View:
         if history := self._history.get(task.run_id):
             entry.hint = hint_for(task.name, history)
         self._waiting.setdefault(task.run_id, {})[task.position] = entry
-        self._count += 1
+        self._waiting_count += 1
         if task.expires_at is not None:
             heappush(self._expiring, (task.expires_at, *task.id))
             self._compact_expirations()
@@ -347,7 +351,7 @@ class View:
 
         An entry is stale if its task has left the queue, which most tasks do long before they would time out.
         """
-        if len(self._expiring) > 2 * self._count + _STALE_MAX:
+        if len(self._expiring) > 2 * self._waiting_count + _STALE_TIMERS_MAX:
             waiting = ((position, entry) for of_run in self._waiting.values() for position, entry in of_run.items())
             self._expiring = [
                 (entry.task.expires_at, entry.task.run_id, position)
@@ -370,9 +374,9 @@ class View:
             return
         if not tasks:
             del self._waiting[run_id]
-        self._count -= 1
+        self._waiting_count -= 1
         self._leave_line(entry)
-        self.fleet.unkeep(task)  # frees the agent that was kept for the task, if it was starving
+        self.fleet.unkeep(task)  # frees the agent that was reserved for the task, if it has waited for long
 
     def _reprioritise(self, run_id: str, priority: int) -> None:
         for entry in list(self._waiting.get(run_id, {}).values()):
@@ -511,14 +515,34 @@ class View:
         has_quota = self.fleet.project_of(task.project).quota.limits_runs
         has_queue_limit = queue is not None and queue.limit is not None
         if task.group is None and not has_queue_limit and not has_quota:
-            return _OPEN
+            return _NO_GROUP_GATE
         if task.run_id in self.gates.begun:
-            return _BEGUN
+            return _STARTED_RUN_GATE
         if task.run_id in self.gates.parked:  # a run that only waits, as for an approval, has kept its group's slot
-            return _OPEN
+            return _NO_GROUP_GATE
         return ConcurrencyGate(task.group, task.group_limit)
 
     # --- runs -----------------------------------------------------------------------------------------------------
+
+    # An active run holds a "run slot" under the limits of its queue, its project and its concurrency group.
+
+    def _activate_run(self, change: ch.RunActivated) -> None:
+        """Give a run its slot, because it has started or is no longer parked."""
+        run_id = change.run_id
+        self._active_runs.add(run_id)
+        self.gates.parked.pop(run_id, None)
+        self._hold_run_slot(run_id, change.queue, change.group, change.project)
+        if change.is_apart:
+            # An untrusted or backfill run. The limits of queues and projects do not count it when an ordinary run
+            # wants to start, so such a run may now find a free slot.
+            self.gates.apart.add(run_id)
+            self._note_free_run_slot(change.queue, change.group, change.project)
+
+    def _park_run(self, run_id: str) -> None:
+        """Release the slot of a run that only waits, as for an approval. Its concurrency group still counts it."""
+        self._active_runs.discard(run_id)
+        self.gates.parked[run_id] = self.gates.begun[run_id]
+        self._release_run_slot(run_id)
 
     def _hold_run_slot(self, run_id: str, queue: str, group: str | None, project: str) -> None:
         if run_id not in self.gates.begun:
@@ -538,10 +562,10 @@ class View:
         waiting = list(self._lines_of_group.get(group, {})) if group is not None else []
         settings = self.queues.get(queue)
         if settings is not None and settings.limit is not None:
-            waiting += self._lines_in(settings)
+            waiting += self._lines_of_queue(settings)
         project = self.fleet.project_of(project_name)
         if project.quota.runs is not None:
-            waiting += self._lines_of(project)
+            waiting += self._lines_of_project(project)
         self._note_due_if_open(waiting)
 
     def _end_run(self, run_id: str) -> None:
@@ -549,14 +573,17 @@ class View:
             # A parked run still has a slot in its group. Count the run as active again, so that the release below frees
             # that slot too. `held` is its queue, group and project.
             self.gates.hold(run_id, *held)
-        self._begun.discard(run_id)
+        self._active_runs.discard(run_id)
         self._release_run_slot(run_id)
         self._gangs.pop(run_id, None)
         self._volumes.pop(run_id, None)
         self._history.pop(run_id, None)
         self.wants_history.pop(run_id, None)
 
+    # --- committed placements and gangs ---------------------------------------------------------------------------
+
     def _commit_placement(self, change: ch.AttemptPlaced) -> None:
+        """Make a placement final. It may have been decided by another leader, and then has no tentative one."""
         task = (change.run_id, change.position)
         self._remove(task)
         reservation = Reservation(
@@ -574,7 +601,7 @@ class View:
             if tentative is not None:
                 self._free(tentative.held)
             self.fleet.reserve(reservation)
-        self._attempts[change.attempt_id] = reservation
+        self._reservations[change.attempt_id] = reservation
         self.gates.slots.take(task, change.slot)
         if (agent := self.fleet.agents.get(change.agent_id)) is not None and agent.once is not None:
             agent.once = "spent"  # a single-task agent has now had its task
@@ -583,27 +610,26 @@ class View:
         if change.gang is not None:
             gang = (change.run_id, change.gang)
             self._gangs.setdefault(change.run_id, {})[change.gang] = change.agent_id
-            self._gangs_to_be.pop(gang, None)
+            self._tentative_gangs.pop(gang, None)
             self._move_gang(gang)
 
     def _free(self, reservation: Reservation) -> None:
-        """Release a task's resources and its task slot, and retry the tasks that may have waited for them."""
+        """Release a task's resources and its concurrency slot, and retry the tasks that may have waited for them."""
         self.fleet.free(reservation)
         self.held.note_growth(self.fleet.project_of(reservation.project))  # the project's free quota has grown
         if (group := self.gates.slots.release(reservation.task)) is not None:
             self._note_due_if_open(self._lines_of_task_group.get(group, ()))
 
-    def _move_gang(self, gang: tuple[str, str]) -> None:
-        """Move a gang's tasks to other lines if its agent has changed, since that agent is a part of their shape.
-
-        `gang` is the run id and the gang's name.
-        """
+    def _move_gang(self, gang: _GangId) -> None:
+        """Move a gang's tasks to other lines if its agent has changed, since that agent is a part of their shape."""
         run_id, name = gang
         members = (entry for entry in self._waiting.get(run_id, {}).values() if entry.task.gang == name)
         self._requeue(filter(self._has_outdated_pin, members))
 
     def _has_outdated_pin(self, entry: QueuedTask) -> bool:
         return entry.line is not None and entry.line.shape.pin != self.gang_agent(entry.task)
+
+    # --- queues ---------------------------------------------------------------------------------------------------
 
     def _change_queue(self, settings: QueueSettings) -> None:
         before = self.queues.get(settings.name)
@@ -615,7 +641,7 @@ class View:
         if had_limit != (settings.limit is not None):
             waiting = (entry for tasks in self._waiting.values() for entry in tasks.values())
             self._requeue([entry for entry in waiting if entry.task.queue == settings.name])
-        self._note_due_if_open(self._lines_in(settings))
+        self._note_due_if_open(self._lines_of_queue(settings))
 
     # --- projects -------------------------------------------------------------------------------------------------
 
@@ -627,11 +653,11 @@ class View:
         if before.limits_runs != change.quota.limits_runs:
             waiting = (entry for tasks in self._waiting.values() for entry in tasks.values())
             self._requeue([entry for entry in waiting if entry.task.project == change.name])
-        self.held.keep(project, None)  # cancels any reservation of quota for a starving task
+        self.held.keep(project, None)  # cancels any reservation of quota for a task that has waited for long
         self.held.note_growth(project)
-        self._note_due_if_open(self._lines_of(project))
+        self._note_due_if_open(self._lines_of_project(project))
 
-    def _change_stored(self, project: ProjectLoad, change: ch.StorageUseChanged) -> None:
+    def _change_storage_use(self, project: ProjectLoad, change: ch.StorageUseChanged) -> None:
         """Update a project's storage use, and retry its tasks if trusted or untrusted runs are no longer blocked."""
         blocked_trusted = project.is_full_for(is_untrusted=False)
         blocked_untrusted = project.is_full_for(is_untrusted=True)
@@ -640,13 +666,13 @@ class View:
         frees_trusted = blocked_trusted and not project.is_full_for(is_untrusted=False)
         frees_untrusted = blocked_untrusted and not project.is_full_for(is_untrusted=True)
         if frees_trusted or frees_untrusted:
-            self._note_due_if_open(self._lines_of(project))
+            self._note_due_if_open(self._lines_of_project(project))
 
-    def _lines_of(self, project: ProjectLoad) -> list[WaitingLine]:
+    def _lines_of_project(self, project: ProjectLoad) -> list[WaitingLine]:
         bands = (band for band in self.bands.values() if band.project is project)
         return [line for band in bands for line in band.all_lines()]
 
-    def _lines_in(self, queue: QueueSettings) -> list[WaitingLine]:
+    def _lines_of_queue(self, queue: QueueSettings) -> list[WaitingLine]:
         bands = (band for band in self.bands.values() if band.queue is queue)
         return [line for band in bands for line in band.all_lines()]
 
@@ -657,8 +683,8 @@ class View:
         was_pinning = before is not None and before.pins_tasks  # gangs stay on an agent unless it is down or drained
         self.fleet.change(change)
         if before is None:  # the agent may have been removed and come back while it still had reservations
-            tentative = (one.held for one in self._tentative.values())
-            self.fleet.count_again(change.info.id, (*self._attempts.values(), *tentative))
+            tentative = (placement.held for placement in self._tentative.values())
+            self.fleet.count_again(change.info.id, (*self._reservations.values(), *tentative))
         if self.fleet.agents[change.info.id].pins_tasks != was_pinning:
             self._move_gangs_of(change.info.id)
 
@@ -676,8 +702,8 @@ class View:
             self._move_gang(gang)
 
 
-def _is_first_due(heap: list[tuple[int, str, int]], now: int) -> bool:
-    """Return whether the earliest time in a heap of (time, run id, position) has come."""
+def _is_first_due(heap: list[_Timer], now: int) -> bool:
+    """Return whether the earliest time in a heap has come."""
     if not heap:
         return False
     at, _, _ = heap[0]

@@ -3,17 +3,9 @@
 Only the runner's label, set-up actions and the repository's manifests choose the image and the tools. Scripts matter in
 just two cases: a job that calls `rustup` gets the Rust image, and a job that calls `docker` gets a Docker engine.
 
-`job.toolchains` has the languages that need their official image, and `job.tools` has those that become `tools`. Both
-map each name to an image or a version for each matrix job, by its index: `{"node": {0: "20", 1: "22"}}`. `job.language`
-is the language whose official image the job gets, or "container" if the job names an image of its own.
-`job.conversion.image` is an image that the user chose for the whole import, if any. `job.runs_programs` means that a
-script of the job may need more programs than a plain image has.
-
-`job.scope.jobs` has the indexes of the matrix jobs. `job.scope.rows.template` turns a string for each index into one
-template, such as `node:{{ .matrix.v }}`.
-
-`conversion.todo` marks work that is left to the user, `conversion.change` reports a difference from GitHub, and
-`conversion.spend` charges work to a budget that keeps a huge file from stalling the import.
+A language is provided either by its official image (`job.toolchains`) or as an entry of `tools` (`job.tools`). Both
+hold a value for each matrix job, by its index. For example, `{"node": {0: "20", 1: "22"}}` in `job.tools` becomes
+`node: "{{ .matrix.v }}"`, if the matrix variable `v` has these versions.
 """
 
 from __future__ import annotations
@@ -23,13 +15,14 @@ import re
 from typing import Final
 
 from pistage.core.values.nodes import MapNode, SourcePosition
-from pistage.importers.conversion import Draft, escaped, has_command
+from pistage.importers.conversion import Draft, escaped
 from pistage.importers.declared_versions import DEFAULT_VERSIONS, version_of
 from pistage.importers.github.artifacts import DOWNLOADS
 from pistage.importers.github.docker import LOGIN, add_engine, remove_contexts
 from pistage.importers.github.drafts import JobDraft
 from pistage.importers.github.images import RUST_IMAGE
 from pistage.importers.github.manifests import engine_reason, has_file, report_browsers, rust_channel
+from pistage.importers.github.missing_programs import report_missing_programs
 from pistage.importers.github.runner import RUNNER_USER, runner_steps
 
 #: The tools that every job gets. Node and Python have only an upper bound, so that the package resolver can pick older
@@ -38,26 +31,10 @@ _DEFAULT_TOOLS: Final = {"node": "<23", "python": "<3.13", "gh": "*", "go-yq": "
 _GO_FILES: Final = ("go.mod", "go.work")
 _JAVA_FILES: Final = ("pom.xml", "build.gradle", "build.gradle.kts")
 _JAVA_OF_RUNNER: Final = "17"
-#: Programs of a runner that a task may lack, by the tool or the Debian package that has them.
-_TOOL_OF_PROGRAM: Final = {
-    "mvn": "maven",
-    "cargo": "rust",
-    "aws": "awscli",
-    "az": "azure-cli",
-    "kind": "kubernetes-kind",
-} | {name: name for name in ("go", "java", "gradle", "ant", "helm", "kubectl", "kustomize", "skopeo", "parallel")}
-_PACKAGES_OF_PROGRAM: Final = {"xvfb-run": "xvfb xauth", "7z": "p7zip-full"} | {
-    name: name for name in ("clang", "clang-format", "clang-tidy", "pigz", "sshpass", "ansible", "podman", "buildah")
-}
-#: Programs of a runner that the user must install in some other way.
-_OTHER_PROGRAMS: Final = re.findall(
-    r"\S+",
-    "add-apt-repository ansible-playbook apt-key bazel brew bundle cabal chromedriver composer conda dotnet firefox"
-    " gcloud geckodriver gem ghc google-chrome julia kotlinc minikube packer php pulumi pwsh rake ruby sam sbt swift"
-    " vcpkg",
-)
-#: The programs in each language's official image.
-_PROGRAMS_OF_IMAGE: Final = {"php": "php composer", "ruby": "ruby gem bundle rake", "dotnet": "dotnet", "rust": "cargo"}
+# The results of `rust_channel` that are not versions.
+_ANY_RUST: Final = "*"
+_RUSTUP_ONLY: Final = ""  # a toolchain that only rustup can install
+_OWN_IMAGE: Final = "container"  # the `job.language` of a job that names an image of its own
 _PHP_EXTENSIONS: Final = """\
 curl -fsSLo /usr/local/bin/install-php-extensions \\
   https://github.com/mlocati/docker-php-extension-installer/releases/latest/download/install-php-extensions
@@ -93,29 +70,37 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     scripts = "\n".join(job.scripts).replace(LOGIN, "echo")  # a converted registry login does not count as a command
     directories = _manifest_directories(task, scripts)
     add_engine(job, engine_reason(job, scripts, directories), at)
-    imitates_runner = job.runs_programs and job.language != "container" and not job.conversion.image
+
+    # The runner is imitated only if a script may need more programs than a plain image has, and if neither the job nor
+    # the user of the import has chosen an image.
+    imitates_runner = job.runs_programs and job.language != _OWN_IMAGE and not job.conversion.image
     setup_steps: list[Draft] = []
     if imitates_runner:
         setup_steps = runner_steps()
         task["user"] = RUNNER_USER
-        _add_defaults(job, scripts, directories)
-        _report_missing(job, scripts, at)
+        _add_default_tools(job, scripts, directories)
+        report_missing_programs(job, scripts, at)
         report_browsers(job, directories, at)
-    _choose_image(job, runners, at)
+    _choose_images(job, runners, at)
+
     remove_contexts(task["steps"])  # adds steps that delete the copies of the workspace from which images were built
-    lines = _preparation(job, at)
-    if lines:
-        setup_steps.append({"name": "Prepare the task", "run": escaped("\n".join(lines))})
-    image = job.scope.rows.template(job.images)
+    commands = _preparation_commands(job, at)
+    if commands:
+        setup_steps.append({"name": "Prepare the task", "run": escaped("\n".join(commands))})
+    image = job.scope.rows.template(job.images)  # one template for the images of all matrix jobs
     task["steps"][:0] = setup_steps
-    # A step with `build` builds an image, and a step with `dep` runs a predefined action.
-    has_only_builds_and_actions = bool(task["steps"]) and all(one.keys() & {"build", "dep"} for one in task["steps"])
-    if not has_only_builds_and_actions:
+
+    if not _has_only_builds_and_actions(task):
         task["image"] = image
-        task["tools"] = {name: _version(job, versions) for name, versions in job.tools.items()}
-    if any("dep" in one for one in task["steps"]) and not job.has_checkout:
+        task["tools"] = {name: _version_template(job, versions) for name, versions in job.tools.items()}
+    if any("dep" in step for step in task["steps"]) and not job.has_checkout:
         task["workspace"] = "shared"
     _new_container_after_actions(job, image, at, imitates_runner=imitates_runner)
+
+
+def _has_only_builds_and_actions(task: Draft) -> bool:
+    """Return whether the task has steps, and each builds an image (`build`) or runs a predefined action (`dep`)."""
+    return bool(task["steps"]) and all(step.keys() & {"build", "dep"} for step in task["steps"])
 
 
 def _manifest_directories(task: Draft, scripts: str) -> list[str]:
@@ -125,7 +110,7 @@ def _manifest_directories(task: Draft, scripts: str) -> list[str]:
     return list(dict.fromkeys(["", *workdirs, *cd_targets]))[:10]
 
 
-def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
+def _add_default_tools(job: JobDraft, scripts: str, directories: list[str]) -> None:
     """Add the tools that every job gets, and a runner's toolchain for each manifest of the repository.
 
     A version that a set-up action asked for takes precedence over these defaults.
@@ -167,18 +152,18 @@ def _add_java(job: JobDraft, directories: list[str], defaults: dict[str, str]) -
 
 def _add_rust(job: JobDraft, scripts: str, directories: list[str], defaults: dict[str, str]) -> None:
     """Give the job the Rust image if it needs rustup. Otherwise add Rust to `defaults` if it has a Rust project."""
-    # The channel is a version, "*" for any, "" if only rustup can install it, or None without a Rust project.
-    channel = rust_channel(job, "*") if _has_manifest(job, directories, "Cargo.toml") else None
-    channel_needs_rustup = channel == ""
-    allows_any_version = channel == "*"
-    if USES_RUSTUP.search(scripts) or (channel_needs_rustup and not job.toolchains):
+    is_rust_project = _has_manifest(job, directories, "Cargo.toml")
+    channel = rust_channel(job, _ANY_RUST) if is_rust_project else None
+    if USES_RUSTUP.search(scripts) or (channel == _RUSTUP_ONLY and not job.toolchains):
         job.tools.pop("rust", None)
         job.toolchains.setdefault("rust", dict.fromkeys(job.scope.jobs, RUST_IMAGE))
-    elif channel and "rust" not in job.toolchains:
-        if allows_any_version:
-            defaults["rust"] = _declared_version(job, directories, "rust", ("Cargo.toml",))
-        else:
-            defaults["rust"] = channel
+        return
+    if channel is None or channel == _RUSTUP_ONLY or "rust" in job.toolchains:
+        return
+    if channel == _ANY_RUST:
+        defaults["rust"] = _declared_version(job, directories, "rust", ("Cargo.toml",))
+    else:
+        defaults["rust"] = channel
 
 
 def _has_manifest(job: JobDraft, directories: list[str], *names: str) -> bool:
@@ -199,19 +184,21 @@ def _declared_version(
     return version_of(language, read, default)
 
 
-def _version(job: JobDraft, versions: dict[int, str]) -> str:
+def _version_template(job: JobDraft, versions: dict[int, str]) -> str:
     """Return a tool's version. A matrix job that skips the set-up action gets that of another job."""
     fallback = next(iter(versions.values()))
     return job.scope.rows.template(dict.fromkeys(job.scope.jobs, fallback) | versions)
 
 
-def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None:
+def _choose_images(job: JobDraft, runners: list[str], at: SourcePosition) -> None:
     """Set `job.images`. The first language that needs its official image gets it, and each other leaves a `todo`."""
     languages = list(job.toolchains)
-    if job.language != "container":
-        common_image = job.conversion.image or ("alpine:3" if _needs_only_a_shell(job) else "")
+    has_own_image = job.language == _OWN_IMAGE
+    users_image = job.conversion.image  # chosen for the whole import
+    if not has_own_image:
+        common_image = users_image or ("alpine:3" if _needs_only_a_shell(job) else "")
         job.images = {index: common_image or runner_image for index, runner_image in enumerate(runners)}
-        if job.conversion.image and job.runs_programs:  # another shell would silently skip conditional steps
+        if users_image and job.runs_programs:  # another shell would silently skip conditional steps
             job.task["shell"] = "bash -e"
         if languages:
             job.language = languages.pop(0)
@@ -219,8 +206,8 @@ def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None
     for name in languages:
         message = f"{name} needs its official image, but this job has another: set an 'image' that has both"
         job.conversion.todo(job.task, at, f"'runs-on': {message}")
-    if job.runs_programs and job.language != "container":
-        user = " as the image's user" if job.conversion.image else ""
+    if job.runs_programs and job.language != _OWN_IMAGE:
+        user = " as the image's user" if users_image else ""
         job.conversion.change(at, f"'runs-on': steps run{user} in an image, which has fewer programs than a runner")
 
 
@@ -232,7 +219,7 @@ def _needs_only_a_shell(job: JobDraft) -> bool:
     return only_builds and scripts_only_prepare
 
 
-def _preparation(job: JobDraft, at: SourcePosition) -> list[str]:
+def _preparation_commands(job: JobDraft, at: SourcePosition) -> list[str]:
     """Return the commands that complete a language's official image, and that move downloads out of the workspace."""
     lines = []
     if any(one.startswith(f"{DOWNLOADS}/") for one in job.task.get("files", ())):
@@ -259,30 +246,6 @@ def _database_extensions(job: JobDraft) -> list[str]:
     services = repr(job.task.get("services"))  # as text, in which to search for the names of database images
     image_patterns = {"mysql": "mysql|mariadb", "pgsql": "postgres"}
     return [extension for extension, pattern in image_patterns.items() if re.search(pattern, services)]
-
-
-def _report_missing(job: JobDraft, scripts: str, at: SourcePosition) -> None:
-    """Leave a `todo` for each command that a runner has and the task lacks, unless a script installs or defines it."""
-    job.conversion.spend(len(scripts) // 10)
-    # These lines install or download something, or define a function.
-    providing_lines = "\n".join(re.findall(r"(?m)^.*\b(?:install|curl|wget|function)\b.*|^.*\(\) *\{", scripts))
-    # A line such as `go install` uses its program instead of installing it.
-    providing_lines = re.sub(
-        r"(?m)^\s*(?:go|cargo|mvn|gem|bundle|composer|helm|dotnet|brew|conda) .*", "", providing_lines
-    )
-    present = [name for language in job.toolchains for name in _PROGRAMS_OF_IMAGE.get(language, "").split()]
-    remedies = {
-        **{name: f"add `{tool}: '*'` to 'tools'" for name, tool in _TOOL_OF_PROGRAM.items() if tool not in job.tools},
-        **{name: f"add the step `sudo apt-get install {package}`" for name, package in _PACKAGES_OF_PROGRAM.items()},
-        **dict.fromkeys(_OTHER_PROGRAMS, "add a step that installs it"),
-    }
-    words = set(re.findall(r"[\w-]+", scripts))
-    for name in sorted((remedies.keys() & words) - set(present)):
-        stem = name.partition("-")[0]  # installing `clang` or `libclang` is assumed to provide `clang-tidy` too
-        if has_command(scripts, name) and not re.search(rf"(?:\b|lib){stem}", providing_lines):
-            job.conversion.todo(
-                job.task, at, f"'runs-on': the runner had {name}, and this task does not: {remedies[name]}"
-            )
 
 
 def _new_container_after_actions(job: JobDraft, image: str, at: SourcePosition, *, imitates_runner: bool) -> None:

@@ -1,20 +1,18 @@
 """Builder for a task's containers, step ids and services, and the budget that limits the size of a plan.
 
-"Late" means evaluated during the run. The renderer returns such a template as a `RuntimeString`. The builder stores it
-as a plain string, and adds a `LateValue` to the task. Its `at` is the id of the step, container, service or conditional
-constraint that the value belongs to, or "" for the task itself. An `at` of the type `SourcePosition` is something else:
-the place in the pipeline file at which errors are reported.
+Some templates can be evaluated only during the run, such as those that read another task's outputs. The renderer
+returns them as `RuntimeString`. The builder stores each as a plain string, and adds a `LateValue` to the task that says
+where the result belongs. For example, such a template in the variable `VERSION` of step 2 adds
 
-A "context" is a container in which steps run. A "scope" holds the named values that templates can read. A step gets
-these values as its "parameters", which become environment variables.
+    LateValue(kind=LateKind.ENV, at="2", name="VERSION", text=…)
 
-A step's `reentry` and `failed` are its scripts from `on`. They run before each retry and after the last failure.
+The owner (`at`) of a late value is the id of a step, container, service or conditional constraint, or "" for the task.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from pistage.core import limits
 from pistage.core.bounded_cache import compile_regex
@@ -51,9 +49,16 @@ from pistage.value import Mutable, field, replace
 
 _STEP_BYTES = 50  # the least that a step adds to the JSON of a plan, excluding its strings
 _Constraints = tuple[Constraint | RuntimeConstraint, ...]
-_HINT = "pass it in a file"
-_SPLIT = "split the work into several runs"
-_WHOLE_TASK = ""  # the `at` of a late value that belongs to the task itself
+_TOO_LONG_HINT = "pass it in a file"
+_TOO_LARGE_HINT = "split the work into several runs"
+_WHOLE_TASK = ""  # the owner of a late value that belongs to the task itself
+
+
+class _ConditionalConstraints(NamedTuple):
+    """A step's requirements on agent labels, and the `when` conditions that decide during the run whether it runs."""
+
+    constraints: _Constraints
+    conditions: tuple[RuntimeString, ...]
 
 
 class ArgumentSizeChecker(Mutable, kw_only=False):
@@ -77,8 +82,8 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
         if total_bytes <= limits.WORD_BYTES_MAX or step.skip_reason:
             return
         for excess in oversized_arguments(step):
-            report.error(at, "argument-too-long", excess, _HINT)
-        searched = (*texts, *step.reentry, *step.failed, step.program.text if step.program else "")
+            report.error(at, "argument-too-long", excess, _TOO_LONG_HINT)
+        searched = (*texts, *_hook_scripts(step), step.program.text if step.program else "")
         for parameter in omitted_parameters(step):  # too large to be put into the step's environment
             variable = variable_of(parameter.name)
             if any(_mentions(text, variable) for text in searched):
@@ -88,7 +93,7 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
                     at,
                     "argument-too-long",
                     f"the parameter '{name}' has {size} bytes: too long for {variable}, which the step reads",
-                    f"{_HINT}, or put {{{{ .{name} | q }}}} into 'run'",
+                    f"{_TOO_LONG_HINT}, or put {{{{ .{name} | q }}}} into 'run'",
                 )
 
     def _bytes_in(self, parameters: tuple[Parameter, ...]) -> int:
@@ -117,52 +122,15 @@ class PlanBudget(Mutable, kw_only=False):
         Report an error and raise StopError if the plan now has too many steps or bytes.
         """
         self.steps -= 1
-        texts = (
-            step.name,
-            step.script or "",
-            *step.reentry,
-            *step.failed,
-            *(name + version for name, version in step.tools),
-            *(step.command or ()),
-            *(step.entrypoint or ()),
-            *((step.program.text, step.program.stdin, *step.program.args) if step.program else ()),
-            *((step.cache.key, *step.cache.paths, *step.cache.files) if step.cache else ()),
-            *(one.name + one.text for one in (step.as_build.values if step.as_build else ())),
-            step.publish.image.text if step.publish else "",
-        )
-        size = sum(len(text) for text in texts) + _env_size(step.env)
-        size += size_of(step.parameters)
-        self.bytes -= size + _STEP_BYTES
+        self.bytes -= _estimated_bytes(step)
         if self.steps < 0:
-            report.error(at, "plan-too-large", f"the plan has more than {limits.PLAN_STEPS_MAX} steps", _SPLIT)
+            report.error(at, "plan-too-large", f"the plan has more than {limits.PLAN_STEPS_MAX} steps", _TOO_LARGE_HINT)
             raise StopError
         if self.bytes < 0:
-            report.error(at, "plan-too-large", f"the plan is larger than {limits.PLAN_BYTES_MAX} bytes", _SPLIT)
+            report.error(
+                at, "plan-too-large", f"the plan is larger than {limits.PLAN_BYTES_MAX} bytes", _TOO_LARGE_HINT
+            )
             raise StopError
-
-
-def _mentions(text: str, variable: str) -> bool:
-    """Return whether `text` contains the name `variable`, other than as the start of a longer name."""
-    if variable not in text:  # avoids compiling the expression
-        return False
-    return compile_regex(rf"{variable}(?![A-Za-z0-9_])").search(text) is not None
-
-
-def _env_size(env: Mapping[str, str]) -> int:
-    """Estimate the size of variables in a plan. In JSON, each also takes four quotes, a colon and a comma."""
-    return sum(len(name) + len(value) + 6 for name, value in env.items())
-
-
-def _late_in(kind: LateKind, at: str, texts: Mapping[str, str]) -> Iterator[LateValue]:
-    for name, text in texts.items():
-        if isinstance(text, RuntimeString):
-            yield LateValue(kind=kind, at=at, name=name, text=text.late)
-
-
-def _late_agent(constraint: Constraint | RuntimeConstraint, at: str = _WHOLE_TASK) -> LateValue:
-    if isinstance(constraint, Constraint):
-        return LateValue(kind=LateKind.AGENT, at=at, text=LateText(template=constraint_text(constraint)))
-    return LateValue(kind=LateKind.AGENT, at=at, name=constraint.label, text=constraint.late)
 
 
 class TaskBuilder(Mutable, kw_only=False):
@@ -184,46 +152,45 @@ class TaskBuilder(Mutable, kw_only=False):
     written_keys: frozenset[str] = frozenset()  # the YAML keys that the task and the top level of its file have
     takes_matrix: bool = False  # the matrix comes from the action that is the task's only step
     matrix: tuple[Matrix | None, tuple[LateValue, ...]] = (None, ())  # the matrix and its runtime lists
-    contexts: list[Context] = field(default_factory=list)
+    contexts: list[Context] = field(default_factory=list)  # the containers in which steps run
     services: dict[str, Service] = field(default_factory=dict)
     constraints: dict[Constraint, None] = field(default_factory=dict)
     shared: SharedParameters = field(default_factory=SharedParameters)  # parameters stored once for all steps
     late: list[LateValue] = field(default_factory=list)
     _approval: Approval | None = None
-    _deploys: str | None = None
-    _is_retirement: bool = False  # the task has `retires`: it removes the environment `_deploys`
-    _steps: int = 0
+    _environment: str | None = None  # from `deploys` or `retires`
+    _is_retirement: bool = False  # the task has `retires`: it removes the environment `_environment`
+    _step_count: int = 0
     # The part of the file's scope that `reuse.parameters` names. It is built only once, so that all steps get the same
     # object: `shared` recognizes common parameters by identity, and does not compare their contents.
-    _inherited: Scope | None = None
-    # The label constraints and the `when` conditions of each step whose conditions are evaluated during the run.
-    _conditional: list[tuple[_Constraints, tuple[RuntimeString, ...]]] = field(default_factory=list)
+    _inherited_scope: Scope | None = None
+    _conditional_constraints: list[_ConditionalConstraints] = field(default_factory=list)
 
     @property
     def next_number(self) -> int:
         """Return the id that the next step added to this task will get, as an integer, without allocating it."""
-        return self._steps + 1
+        return self._step_count + 1
 
     def next_id(self) -> str:
         """Allocate the id of the next step: "1", "2", … in file order."""
-        self._steps += 1
-        return str(self._steps)
+        self._step_count += 1
+        return str(self._step_count)
 
     def exported(self, scope: Scope, of_file: Scope) -> Scope:
-        """Return the part of a step's `scope` that becomes its parameters.
+        """Return the part of a step's `scope`, the values that its templates can read, that becomes its parameters.
 
         That is the whole scope, unless the task has `reuse.parameters`. Then the step inherits only the named entries
         of the root file's scope, `of_file`. Values that `with` passes to the step or to an action are always kept.
         """
         if (names := self.parameter_names) is None:
             return scope
-        if self._inherited is None:
-            self._inherited = replace(
+        if self._inherited_scope is None:
+            self._inherited_scope = replace(
                 of_file, entries={name: one for name, one in of_file.entries.items() if name in names}
             )
         # An inherited entry is the very same object as the file's, so identity tells the step's own entries apart.
         own = {name: one for name, one in scope.entries.items() if one is not of_file.entries.get(name)}
-        return self._inherited.with_entries(own)
+        return self._inherited_scope.with_entries(own)
 
     def sharing(self, step: Step, around: tuple[Parameter, ...], report: DocumentReport, at: SourcePosition) -> Step:
         """Return `step` without the parameters that all steps of its task share, and store those on the task.
@@ -262,7 +229,7 @@ class TaskBuilder(Mutable, kw_only=False):
             "timeout_s": settings.timeout_s or _time_limit_s(limits.TASK_TIMEOUT_DEFAULT_S, _step_timeouts_s(body)),
             "shares_workspace": settings.workspace is Workspace.SHARED,
             "approval": self._approval,
-            "deploys": self._deploys,
+            "deploys": self._environment,
             "is_retirement": self._is_retirement,
             "checkout": self.checkout,
             "has_docker": self.has_docker,
@@ -297,16 +264,17 @@ class TaskBuilder(Mutable, kw_only=False):
         Return the step with those templates as plain strings.
         """
         self.late += [LateValue(kind=LateKind.WHEN, at=step.id, text=condition.late) for condition in conditions]
-        self.late += _late_in(LateKind.ENV, step.id, step.env)
+        self.late += _late_values_in(LateKind.ENV, step.id, step.env)
         env = {name: str(value) for name, value in step.env.items()}
-        cache = None if step.cache is None else self._with_plain_key(step.cache, step.id)
-        return replace(step, env=env, parameters=self._with_plain_texts(step.parameters, step.id), cache=cache)
+        cache = None if step.cache is None else self._defer_cache_templates(step.cache, step.id)
+        return replace(step, env=env, parameters=self._defer_parameter_templates(step.parameters, step.id), cache=cache)
 
-    def _with_plain_key(self, cache: Cache, at: str) -> Cache:
+    def _defer_cache_templates(self, cache: Cache, owner: str) -> Cache:
         if isinstance(cache.key, RuntimeString):
-            self.late.append(LateValue(kind=LateKind.CACHE, at=at, text=cache.key.late))
-        self.late += runtime_patterns((*cache.paths, *cache.files), at).values()
-        paths, files = (tuple(map(str, patterns)) for patterns in (cache.paths, cache.files))
+            self.late.append(LateValue(kind=LateKind.CACHE, at=owner, text=cache.key.late))
+        self.late += runtime_patterns((*cache.paths, *cache.files), owner).values()
+        paths = tuple(map(str, cache.paths))
+        files = tuple(map(str, cache.files))
         return replace(cache, key=str(cache.key), paths=paths, files=files)
 
     def shared_parameters(self) -> tuple[Parameter, ...]:
@@ -314,10 +282,10 @@ class TaskBuilder(Mutable, kw_only=False):
 
         Call this method only once, after all steps are built.
         """
-        return self._with_plain_texts(self.shared.parameters, _WHOLE_TASK)
+        return self._defer_parameter_templates(self.shared.parameters, _WHOLE_TASK)
 
-    def _with_plain_texts(self, parameters: tuple[Parameter, ...], at: str) -> tuple[Parameter, ...]:
-        late = list(_late_in(LateKind.PARAMETER, at, {one.name: one.value for one in parameters}))
+    def _defer_parameter_templates(self, parameters: tuple[Parameter, ...], owner: str) -> tuple[Parameter, ...]:
+        late = list(_late_values_in(LateKind.PARAMETER, owner, {one.name: one.value for one in parameters}))
         self.late += late
         return tuple(replace(one, value=str(one.value)) for one in parameters) if late else parameters
 
@@ -329,13 +297,13 @@ class TaskBuilder(Mutable, kw_only=False):
         set aside for `settle_constraints`.
         """
         if constraints and conditions:
-            self._conditional.append((constraints, conditions))
+            self._conditional_constraints.append(_ConditionalConstraints(constraints, conditions))
             return
         for one in constraints or ():
             if isinstance(one, Constraint):
                 self.constraints[one] = None
             else:
-                value = _late_agent(one)
+                value = _late_constraint(one)
                 if value not in self.late:
                     self.late.append(value)
 
@@ -351,13 +319,13 @@ class TaskBuilder(Mutable, kw_only=False):
         mounts = (mount for one in containers for mount in one.mounts)
         has_volumes = any(mount.kind == "volume" for mount in mounts)
         has_networks = any(one.networks for one in self.contexts)
-        for number, (constraints, conditions) in enumerate(self._conditional, 1):
+        for number, (constraints, conditions) in enumerate(self._conditional_constraints, 1):
             if has_volumes or has_networks:
                 self.add_constraints(constraints)
                 continue
-            at = f"a{number}"  # an id that ties the constraints to their conditions
-            self.late += [LateValue(kind=LateKind.WHEN, at=at, text=condition.late) for condition in conditions]
-            self.late += [_late_agent(one, at) for one in constraints]
+            owner = f"a{number}"  # an id that ties the constraints to their conditions
+            self.late += [LateValue(kind=LateKind.WHEN, at=owner, text=condition.late) for condition in conditions]
+            self.late += [_late_constraint(one, owner) for one in constraints]
 
     def add_approval(self, approval: Approval | None, report: DocumentReport, at: SourcePosition) -> None:
         """Make the task being built wait for a manual approval, required by the task itself or by an action that it
@@ -386,12 +354,12 @@ class TaskBuilder(Mutable, kw_only=False):
         """
         if name is None:
             return
-        if self._deploys is not None and self._is_retirement != is_retirement:
+        if self._environment is not None and self._is_retirement != is_retirement:
             report.error(at, "bad-deployment", "a task cannot have both 'deploys' and 'retires'", "write two tasks")
-        elif self._deploys not in {None, name}:
+        elif self._environment not in {None, name}:
             message = f"this action deploys to '{shortened(name)}', but its task deploys to another environment"
             report.error(at, "bad-deployment", message, "give each environment a task of its own")
-        self._deploys = self._deploys or name
+        self._environment = self._environment or name
         self._is_retirement = is_retirement
 
     def add_services(self, services: tuple[Service, ...], report: DocumentReport, at: SourcePosition) -> None:
@@ -410,9 +378,53 @@ class TaskBuilder(Mutable, kw_only=False):
     def _add_service(self, service: Service, service_id: str) -> None:
         if isinstance(service.image, RuntimeString):
             self.late.append(LateValue(kind=LateKind.IMAGE, at=service_id, name="", text=service.image.late))
-        self.late += _late_in(LateKind.ENV, service_id, service.env)
+        self.late += _late_values_in(LateKind.ENV, service_id, service.env)
         env = {name: str(value) for name, value in service.env.items()}
         self.services[service.name] = replace(service, image=str(service.image), env=env)
+
+
+def _estimated_bytes(step: Step) -> int:
+    """Estimate how much a step adds to the JSON of a plan."""
+    texts = [step.name, step.script or "", *_hook_scripts(step), *(step.command or ()), *(step.entrypoint or ())]
+    texts += (name + version for name, version in step.tools)
+    if step.program:
+        texts += (step.program.text, step.program.stdin, *step.program.args)
+    if step.cache:
+        texts += (step.cache.key, *step.cache.paths, *step.cache.files)
+    if step.as_build:
+        texts += (value.name + value.text for value in step.as_build.values)
+    if step.publish:
+        texts.append(step.publish.image.text)
+    return _STEP_BYTES + sum(map(len, texts)) + _env_size(step.env) + size_of(step.parameters)
+
+
+def _hook_scripts(step: Step) -> tuple[str, ...]:
+    """Return the scripts of a step's `on`: those that run before each retry, and after the last failure."""
+    return (*step.reentry, *step.failed)
+
+
+def _mentions(text: str, variable: str) -> bool:
+    """Return whether `text` contains the name `variable`, other than as the start of a longer name."""
+    if variable not in text:  # avoids compiling the expression
+        return False
+    return compile_regex(rf"{variable}(?![A-Za-z0-9_])").search(text) is not None
+
+
+def _env_size(env: Mapping[str, str]) -> int:
+    """Estimate the size of variables in a plan. In JSON, each also takes four quotes, a colon and a comma."""
+    return sum(len(name) + len(value) + 6 for name, value in env.items())
+
+
+def _late_values_in(kind: LateKind, owner: str, texts: Mapping[str, str]) -> Iterator[LateValue]:
+    for name, text in texts.items():
+        if isinstance(text, RuntimeString):
+            yield LateValue(kind=kind, at=owner, name=name, text=text.late)
+
+
+def _late_constraint(constraint: Constraint | RuntimeConstraint, owner: str = _WHOLE_TASK) -> LateValue:
+    if isinstance(constraint, Constraint):
+        return LateValue(kind=LateKind.AGENT, at=owner, text=LateText(template=constraint_text(constraint)))
+    return LateValue(kind=LateKind.AGENT, at=owner, name=constraint.label, text=constraint.late)
 
 
 def _cleanup_timeouts_s(node: Block | Step) -> float:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from pistage.core import codec
 from pistage.core.commands import versions
@@ -60,12 +60,8 @@ _GATED_SOURCE: Final = f"""IIF({home_repository_sql()} IS NULL AND EXISTS (
     UNION ALL SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {APPROVERS} != '[]'), run.source, NULL)"""
 # The run's id if the run shares no caches at all, and otherwise NULL.
 _DOUBTED_RUN: Final = f"IIF(run.identity IS {_ACTION}, NULL, run.id)"
-# Selects the row that `cache_owner` unpacks. Its three lines of columns are:
-# 1. The project, the pipeline's name, whether the run is untrusted, the contributor or the run's key, and the plan.
-# 2. The task's definition as JSON, the run's action, the command version, the repository's id, and the ref.
-# 3. The "guards", which are the arguments `unaccepted`, `approver`, `gated_source` and `doubted_run` of `_apart_by`.
-#
-# The "home" pipeline and repository are the run's own or, for a remote run, those of the repository that was cloned.
+# Selects an `_OwnerRow`. The "home" pipeline and repository are the run's own or, for a remote run, those of the
+# repository that was cloned.
 _OWNER: Final = f"""
 SELECT run.project, {home_pipeline_sql()}, run.is_untrusted, {_STRANGER_OR_RUN}, run.plan,
   {SPEC}, {_ACTION}, {_COMMAND_VERSION}, {home_repository_sql()}, COALESCE(run.git_ref, ''),
@@ -103,46 +99,64 @@ class CacheOwner(Frozen):
     git_ref: str = ""
 
 
+class _OwnerRow(NamedTuple):
+    """A row of the query `_OWNER`."""
+
+    project: str
+    pipeline: str
+    is_untrusted: int | None
+    stranger_or_run: str
+    plan: str  # JSON
+    spec: str  # the task, as JSON
+    run_action: str | None  # the SHA-256 of the registered action that the run executes
+    command_version: str | None
+    repository_id: str | None
+    git_ref: str
+    # The remaining columns are for `_isolation_criteria`.
+    unaccepted: str | None = None
+    approver: str | None = None
+    gated_source: str | None = None
+    doubted_run: str | None = None
+
+
 def cache_owner(row: Sequence[Any]) -> CacheOwner:
     """Determine which caches a task may use, from a row of the query `OWNER_OF_ATTEMPT` or `OWNER_OF_TASK`.
 
     The result separates caches by project, pipeline, external contributor, registered action and ref.
     """
-    project, pipeline, is_untrusted, stranger_or_run, plan = row[:5]
-    spec, run_action, version, repository_id, git_ref, *guards = row[5:]
+    columns = _OwnerRow(*row)
+    is_untrusted = columns.is_untrusted
+    version = int(columns.command_version or versions.FIRST)
     # While the cluster still has older masters, follow their simpler rule, because all must store the same rows.
-    if int(version or versions.FIRST) < versions.CONTRIBUTOR_ISOLATION_SINCE:
-        return CacheOwner(project=project, pipeline=pipeline, is_untrusted=bool(is_untrusted))
+    if version < versions.CONTRIBUTOR_ISOLATION_SINCE:
+        return CacheOwner(project=columns.project, pipeline=columns.pipeline, is_untrusted=bool(is_untrusted))
+    spec = columns.spec
     task = json.loads(spec)
-    # Without `late_values`, the secrets of all steps count, even if a condition skips the step during the run.
-    actions_with_secrets = {use.action for use in secret_uses_of(task, late_values=None)}
-    # A "pin" records the name and the SHA-256 of an action that the plan uses.
-    pins = (pin for pin in json.loads(plan)["pins"] if pin["name"] in actions_with_secrets)
-    action = run_action or " ".join(pin["sha256"] for pin in pins if not pin["is_predefined"])
-    if int(version) >= versions.GUARDED_CODE_SINCE:
-        apart = _apart_by(task, *guards, run_key=stranger_or_run)
-        if apart:
-            action = APART + hashlib.sha256(json.dumps([action, apart]).encode()).hexdigest()
+    action = columns.run_action or _called_actions_with_secrets(task, columns.plan)
+    if version >= versions.GUARDED_CODE_SINCE:
+        criteria = _isolation_criteria(task, columns)
+        if criteria:
+            action = APART + hashlib.sha256(json.dumps([action, criteria]).encode()).hexdigest()
     return CacheOwner(
-        project=project,
-        pipeline=pipeline,
+        project=columns.project,
+        pipeline=columns.pipeline,
         is_untrusted=bool(is_untrusted),
-        stranger=stranger_or_run if is_untrusted else "",
+        stranger=columns.stranger_or_run if is_untrusted else "",
         action=action,
-        repository_id=repository_id or "",
-        git_ref=git_ref if repository_id else "",
+        repository_id=columns.repository_id or "",
+        git_ref=columns.git_ref if columns.repository_id else "",
     )
 
 
-def _apart_by(
-    task: Mapping[str, Any],
-    unaccepted: str | None = None,
-    approver: str | None = None,
-    gated_source: str | None = None,
-    doubted_run: str | None = None,
-    *,
-    run_key: str,
-) -> dict[str, object]:
+def _called_actions_with_secrets(task: Mapping[str, Any], plan_json: str) -> str:
+    """Return the SHA-256 of each action that requests a secret in `task`, except predefined ones, joined by spaces."""
+    # Without `late_values`, the secrets of all steps count, even if a condition skips the step during the run.
+    names = {use.action for use in secret_uses_of(task, late_values=None)}
+    pins = json.loads(plan_json)["pins"]  # the name and the SHA-256 of each action that the plan uses
+    return " ".join(pin["sha256"] for pin in pins if pin["name"] in names and not pin["is_predefined"])
+
+
+def _isolation_criteria(task: Mapping[str, Any], columns: _OwnerRow) -> dict[str, object]:
     """Return the extra parts of a task's cache identity that protect privileged tasks from cache poisoning.
 
     Two tasks of a pipeline share caches only if all these parts are equal:
@@ -150,20 +164,23 @@ def _apart_by(
     - "unaccepted": the actions that influence the task although no admin has accepted them.
     - "approved": the approver and the secrets of an approved task. An editor can approve their own task, and must not
       share caches with a task that someone else has approved.
-    - "pushes": `run_key`, if an approved task pushes an image. The login for the push is checked only after earlier
-      steps have stored their caches, so such a task must not share them. `run_key` is unique to the run, unless the run
-      has an external contributor, whom it then names.
+    - "pushes": the run or its external contributor, if an approved task pushes an image. The login for the push is
+      checked only after earlier steps have stored their caches, so such a task must not share them.
     - "source": the pipeline file of a run that has an approval and no repository. Every task of that run can pass files
       to the approved task, so they all share caches only with runs of an identical file.
     - "run": the run's id, if the run shares no caches at all.
     """
+    unaccepted = columns.unaccepted
+    approver = columns.approver
+    gated_source = columns.gated_source
+    doubted_run = columns.doubted_run
     names = {stored_name_of(use.name) for use in secret_uses_of(task, late_values=None)}
     secrets = sorted(name for name in names if ":" not in name)  # a colon marks Pistage's internal secrets
     # A part that does not apply is None or empty, and is left out of the result.
     parts = {
         "unaccepted": influencing_actions(unaccepted, task["name"]),
         "approved": approver and [approver, secrets],
-        "pushes": run_key if approver and _may_push(task["body"]) else None,
+        "pushes": columns.stranger_or_run if approver and _may_push(task["body"]) else None,
         "source": gated_source,
         "run": doubted_run,
     }

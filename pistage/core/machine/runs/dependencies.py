@@ -48,22 +48,26 @@ def transitions_of(
     Every result except success counts as a failure. And if C needs B, B needs A, and B is cancelled before starting,
     then C does not wait for A.
     """
-    failed = None if needs is None else _failed(states, needs)
-    has_changed = True
-    while has_changed:  # skipping a task may unblock others; terminates because states only move forward
-        has_changed = False
-        held = frozenset() if needs is None else _held(states, needs)
+    failed = None if needs is None else _failed_or_skipped_by_failure(states, needs)
+    has_skipped_any = True
+    while has_skipped_any:  # skipping a task may unblock others; terminates because states only move forward
+        has_skipped_any = False
+        held = frozenset() if needs is None else _cancelled_but_blocking(states, needs)
         for task in waiting:
             if states[task.name] is not State.PENDING:
                 continue
-            verdict = _verdict(task, states, excused, failed)
-            # A task can be skipped at once, but is queued only if none of its dependencies is in `held`.
-            if verdict is not None and (verdict.to is not State.QUEUED or held.isdisjoint(task.needs)):
-                states[task.name] = verdict.to
-                has_changed = has_changed or verdict.to.is_terminal
-                if failed is not None and verdict.to is State.SKIPPED:
+            transition = _transition_of(task, states, excused, failed)
+            if transition is None:
+                continue
+            # A task can be skipped at once, but is queued only if no cancelled dependency still blocks it.
+            if not (transition.to is State.SKIPPED or held.isdisjoint(task.needs)):
+                continue
+            states[task.name] = transition.to
+            if transition.to is State.SKIPPED:
+                has_skipped_any = True
+                if failed is not None:
                     _propagate_failure(task, failed)
-                yield verdict
+            yield transition
 
 
 def _propagate_failure(skipped: PendingTask, failed: set[str]) -> None:
@@ -72,21 +76,19 @@ def _propagate_failure(skipped: PendingTask, failed: set[str]) -> None:
         failed.add(skipped.name)
 
 
-def _verdict(
+def _transition_of(
     task: PendingTask, states: dict[str, State], excused: Collection[str], failed: set[str] | None
 ) -> Transition | None:
     """Decide from its `when` whether to queue or skip a task. Return None while a dependency is unfinished."""
     if not all(states[name].is_terminal for name in task.needs):
         return None
     unmet = [name for name in task.needs if states[name] is not State.SUCCEEDED and name not in excused]
-    match task.run_when:
-        case When.SUCCESS if unmet:
-            reason = ReasonCode.UNMET_NEED.of(task=unmet[0], state=states[unmet[0]])
-            return Transition(task.position, task.name, State.SKIPPED, reason)
-        case When.FAILURE if not _has_failed_dependency(task, unmet, failed):
-            return Transition(task.position, task.name, State.SKIPPED, ReasonCode.NO_FAILURE.of())
-        case _:
-            return Transition(task.position, task.name, State.QUEUED, "")
+    if task.run_when == When.SUCCESS and unmet:
+        reason = ReasonCode.UNMET_NEED.of(task=unmet[0], state=states[unmet[0]])
+        return Transition(task.position, task.name, State.SKIPPED, reason)
+    if task.run_when == When.FAILURE and not _has_failed_dependency(task, unmet, failed):
+        return Transition(task.position, task.name, State.SKIPPED, ReasonCode.NO_FAILURE.of())
+    return Transition(task.position, task.name, State.QUEUED, "")
 
 
 def _has_failed_dependency(task: PendingTask, unmet: Sequence[str], failed: set[str] | None) -> bool:
@@ -98,21 +100,21 @@ def _has_failed_dependency(task: PendingTask, unmet: Sequence[str], failed: set[
     return not failed.isdisjoint(task.needs)
 
 
-def _failed(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> set[str]:
+def _failed_or_skipped_by_failure(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> set[str]:
     """Return the tasks that failed, and the tasks that were skipped because of them."""
     failed = [name for name, state in states.items() if state in {State.FAILED, State.LOST}]
     return {*failed, *dependents_of(failed, needs, lambda name: states[name] is State.SKIPPED)}
 
 
-def _held(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> Set[str]:
+def _cancelled_but_blocking(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> Set[str]:
     """Return the cancelled tasks that still block their dependents, because an upstream task is unfinished.
 
     For example, if C needs B, B needs A, and B is cancelled while A runs, then C must still wait for A.
     """
     if State.CANCELLED not in states.values():
         return frozenset()
-    unended = [name for name, state in states.items() if not state.is_terminal]
-    return dependents_of(unended, needs, lambda name: states[name] is State.CANCELLED)
+    unfinished = [name for name, state in states.items() if not state.is_terminal]
+    return dependents_of(unfinished, needs, lambda name: states[name] is State.CANCELLED)
 
 
 def run_state(old: State, states: Collection[State]) -> State:

@@ -1,12 +1,9 @@
-"""Reads what the planner needs about a commit from a mirror: its Git context and its pipeline files.
+"""Reads what the planner needs about a commit: its Git context (`GitFacts`) and its pipeline files.
 
-A mirror is this master's clone of a repository. `at_forge` is the repository's API at its Git provider, if it has one.
-A move (`HeadMove`) is the update of one ref. A merge queue branch is a temporary branch on which the provider tests a
-pull request, together with those ahead of it in the queue, before it merges them.
+They come from the *mirror*, which is this master's clone of the repository.
 
-One event can have several moves: a push updates a branch, and also the pull requests from that branch. `event.git_ref`
-is the Git ref from which their common commit is fetched. A Git context is "marked" if the repository's settings
-(`distrust`) make its run untrusted, although its code is not from a fork.
+A *move* (`HeadMove`) is the update of one ref. One event can have several moves: a push updates a branch, and also the
+pull requests from that branch. `event.git_ref` is the Git ref from which their common commit is fetched.
 """
 
 from __future__ import annotations
@@ -17,7 +14,6 @@ from contextlib import suppress
 from pistage.core import limits
 from pistage.core.commands import HeadMove
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts, PullRequest
-from pistage.core.repositories import merge_queue
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import ObservedHead, RepositoryEvent, kind_of, move_to
 from pistage.core.repositories.untrusted import UntrustedRules
@@ -25,6 +21,7 @@ from pistage.errors import Code, PistageError
 from pistage.git.program import GitError
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.mirror import MasterMirror
+from pistage.master.repositories.queue_branches import QueueBranchReader, is_queue_branch
 from pistage.value import Frozen, field, replace
 
 
@@ -36,7 +33,7 @@ class CommitReader(Frozen):
 
     name: str
     mirror: MasterMirror
-    at_forge: ForgeRepository | None
+    at_forge: ForgeRepository | None  # the repository's API at its Git provider, if it has one
     seen: Mapping[str, ObservedHead]
     default_branch: str
     sender: str  # default for refs without an entry in `senders`
@@ -86,7 +83,7 @@ class CommitReader(Frozen):
         # Trust also depends on who pushed the commit. For a pull request, the sender may be the user who opened it, so
         # look up who pushed its branch. An entry of None must not fall back to the sender: it becomes "", for unknown.
         pusher = self.senders.get(event.git_ref, facts.sender)
-        return self.distrust.marked(facts, pusher or "")
+        return self.distrust.marked(facts, pusher or "")  # makes the run untrusted if the settings say so
 
     async def read(self, event: RepositoryEvent) -> list[Commit]:
         """Read the commit of a repository event, such as a push, with its message and pipeline files.
@@ -106,10 +103,13 @@ class CommitReader(Frozen):
         if text is None:
             return []
         files = await self.mirror.definitions_of(event.commit)
-        facts = [self.facts_of(event, one) for one in event.moves]
-        first, *others = facts
-        if first.branch:  # if the event updates a branch, that move comes first
-            facts = [*await self._with_merge_queue(event, first), *others]
+        facts = [self.facts_of(event, move) for move in event.moves]
+        first, *others = facts  # if the event updates a branch, that move comes first
+        if first.branch and self.at_forge is not None and is_queue_branch(event.git_ref):
+            queue = QueueBranchReader(
+                mirror=self.mirror, seen=self.seen, were_open=self.were_open, distrust=self.distrust
+            )
+            facts = [*await queue.facts_of(event, first), *others]
         if self.finds_base_commits:
             facts = await self._with_base_commits(facts, event.commit)
         return [Commit(git=replace(git, message=text.message, author=text.author), files=files) for git in facts]
@@ -144,54 +144,7 @@ class CommitReader(Frozen):
         """
         if ref == BRANCHES + self.default_branch:
             return None
-        return min(event.pull_requests, key=lambda one: one.number, default=None)
-
-    async def _with_merge_queue(self, event: RepositoryEvent, push: GitFacts) -> list[GitFacts]:
-        """Return the Git context of a push. For a merge queue branch, add one for the pull request that it tests."""
-        queued = await self._queued_in(event)
-        if queued is None:
-            return [push]
-        push = replace(push, pull_request=queued)
-        if not queued.is_fork and await self._has_marked_code(event, queued):
-            push = replace(push, is_marked_untrusted=True)
-        as_pull_request = replace(push, event=GitEvent.PULL_REQUEST, branch="", queue_branch=push.branch)
-        return [push, as_pull_request]
-
-    async def _queued_in(self, event: RepositoryEvent) -> PullRequest | None:
-        """Return the pull request that a merge queue branch tests, or None for any other ref.
-
-        Its `is_fork` is set if the branch contains code from any fork.
-        """
-        # With no pull requests, `queued_in` only tests whether the ref has the name of a merge queue branch.
-        if self.at_forge is None or merge_queue.queued_in(event.git_ref, pull_requests={}) is None:
-            return None
-        pulls = self._pull_requests()
-        queued = merge_queue.queued_in(event.git_ref, pulls)
-        if queued is None or queued.is_fork:
-            return queued
-        # The pull request itself is not from a fork, but one ahead of it in the queue may be. Those have queue branches
-        # of their own, whose tips are among the commits that this branch adds to its base.
-        base = self.seen.get(BRANCHES + queued.base)
-        if base is None:  # the origin of the code cannot be checked, so assume a fork
-            return replace(queued, is_fork=True)
-        added = await self.mirror.commits_between(base.commit, event.commit)
-        return replace(queued, is_fork=merge_queue.has_code_of_fork(added, self.seen, pulls))
-
-    async def _has_marked_code(self, event: RepositoryEvent, queued: PullRequest) -> bool:
-        """Return whether a merge queue branch contains code from a pull request that counts as untrusted under the
-        repository's settings.
-        """
-        # `has_code_of_fork` looks for code from pull requests with `is_fork`. In these copies, that flag means
-        # "untrusted by the settings" instead, so the same function finds their code.
-        pulls = {n: replace(one, is_fork=self.distrust.covers(one)) for n, one in self._pull_requests().items()}
-        if not any(one.is_fork for one in pulls.values()):
-            return False
-        added = await self.mirror.commits_between(self.seen[BRANCHES + queued.base].commit, event.commit)
-        return self.distrust.covers(queued) or merge_queue.has_code_of_fork(added, self.seen, pulls)
-
-    def _pull_requests(self) -> dict[int, PullRequest]:
-        heads = (*self.were_open, *self.seen.values())
-        return {head.pull_request.number: head.pull_request for head in heads if head.pull_request}
+        return min(event.pull_requests, key=lambda pull: pull.number, default=None)
 
     async def _with_base_commits(self, facts: Sequence[GitFacts], commit: str) -> list[GitFacts]:
         """Add the merge base of `commit` to the pull request of each Git context that has one."""
@@ -199,8 +152,23 @@ class CommitReader(Frozen):
         base_commits = {base: await self._merge_base(commit, BRANCHES + base) for base in bases}
         completed = []
         for git in facts:
-            if about := git.pull_request:
-                completed.append(replace(git, pull_request=replace(about, base_commit=base_commits[about.base])))
+            if pull := git.pull_request:
+                completed.append(replace(git, pull_request=replace(pull, base_commit=base_commits[pull.base])))
             else:
                 completed.append(git)
         return completed
+
+    async def _merge_base(self, commit: str, ref: str) -> str:
+        """Return the merge base of a commit in the mirror and the branch `ref`, or "" if they have none."""
+        if (base := self.seen.get(ref)) is None:
+            return ""
+        with suppress(GitError):
+            return await self.mirror.merge_base(base.commit, commit)
+        # Git fails both if there is no merge base and if a commit is missing, so fetch a missing base and try again.
+        if not await self.mirror.has(base.commit):
+            await self.mirror.fetch(ref)
+            if not (await self.mirror.has(base.commit) and await self.mirror.has(commit)):
+                raise PistageError(Code.UNAVAILABLE, f"its server has not sent the commit {base.commit[:10]}")
+            with suppress(GitError):
+                return await self.mirror.merge_base(base.commit, commit)
+        return ""

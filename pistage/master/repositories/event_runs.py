@@ -1,8 +1,10 @@
 """Plans the runs for a repository event: one per matching pipeline file, or a failed run that explains the problem.
 
-A `HeadMove` is the update of one ref, such as a branch or a pull request. Each pipeline file can give it an "outcome":
-a `FileRun`, or a `FileSkip`, which records that the commit needs no run of that file. A "refused" plan has an error
-message (`refusal`), with which its run fails at once.
+A `HeadMove` is the update of one ref, such as a branch or a pull request. Each pipeline file can give it an *outcome*:
+a `FileRun`, or a `FileSkip`, which records that the commit needs no run of that file.
+
+A push to a branch with an open pull request updates two refs, but usually gets one run per file. The pull request gets
+a run of its own only if that would have a step that the run for the push lacks.
 """
 
 from __future__ import annotations
@@ -10,7 +12,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from pistage import wire
 from pistage.core import limits
@@ -24,7 +27,7 @@ from pistage.master.planning.commits import plan_file
 from pistage.master.planning.planner import Planner
 from pistage.master.repositories.path_filters import PathFilter
 from pistage.master.repositories.pushed_changes import ChangeFinder
-from pistage.value import replace
+from pistage.value import Mutable, field, replace
 
 
 class EventRate:
@@ -81,83 +84,14 @@ async def with_runs(
     for path in files:
         of_file = [replace(commit, git=replace(commit.git, file=path)) for commit in commits]
         if finder:
-            of_file = [await finder.with_changes(one) for one in of_file]
-        if reason := await _plan(planner, project, of_file, skipper, outcomes_by_ref):
+            of_file = [await finder.with_changes(commit) for commit in of_file]
+        result = await _plan_file_for_refs(planner, project, of_file, skipper)
+        for ref, outcome in result.outcomes:
+            outcomes_by_ref[ref].append(outcome)
+        if reason := result.reason_for_no_run:
             reasons.append(f"{path}: {reason}")
     moved = [_with_outcomes(replace(move, files=files), outcomes_by_ref[move.ref]) for move in moves]
     return [replace(moved[0], reason="; ".join(reasons)), *moved[1:]]
-
-
-def _with_outcomes(move: HeadMove, outcomes: Sequence[FileRun | FileSkip]) -> HeadMove:
-    """Return the ref update with its planned runs and its skipped pipeline files attached.
-
-    An update of a merge queue branch counts as both a push and a pull request event. A file is recorded as skipped only
-    if neither event runs it.
-    """
-    runs = tuple(one for one in outcomes if isinstance(one, FileRun))
-    running = {run.plan.git.file for run in runs if run.plan.git is not None}
-    skips = tuple(one for one in outcomes if isinstance(one, FileSkip) and one.file not in running)
-    return replace(move, runs=runs, skips=skips)
-
-
-async def _plan(
-    planner: Planner,
-    project: str,
-    commits: Sequence[Commit],
-    skipper: PathFilter | None,
-    outcomes_by_ref: Mapping[str, list[FileRun | FileSkip]],
-) -> str:
-    """Plan the run of one pipeline file for a repository event, such as a push.
-
-    Returns "" if the file gets a run, otherwise the reason why not.
-
-    An event can affect several refs, and `commits` has one item for each ref. `outcomes_by_ref` collects the results:
-    either the planned run, or a record that the file was skipped.
-
-    A pull request of a pushed branch gets no run of its own, unless that run would have more steps than the run for the
-    push.
-    """
-    push: FileRun | None = None  # the run that was planned for the push, before the `paths` filters
-    outcomes: list[FileRun | FileSkip] = []  # what the `paths` filters have made of each planned run of this file
-    reasons = []
-    for commit in commits:
-        planned = await plan_file(planner, commit, project)
-        outcomes_of_ref = outcomes_by_ref[commit.git.ref]  # appending to this list reports a result to the caller
-        if isinstance(planned, str):  # the reason why the file gets no run
-            reasons.append(planned)
-            # A `FileSkip` says that the commit needs no run. That is untrue if only `[skip ci]` prevented the run.
-            needs_run = await asyncio.to_thread(matches_ignoring_skip_ci, commit)
-            if not needs_run:
-                outcomes_of_ref.append(FileSkip(file=commit.git.file))
-            continue
-
-        if push is not None and _covers(push.plan, planned.plan):
-            # The pull request shares the outcome of the push, so it is skipped if the push was.
-            push_outcome = outcomes[0]  # the push comes first in `commits`
-            if isinstance(push_outcome, FileSkip):
-                outcomes_of_ref.append(push_outcome)
-            continue
-
-        served_refs: list[str] = []
-        if commit.git.event is GitEvent.PUSH:
-            push = planned
-            served_refs = [one.git.ref for one in commits[1:]]  # its run also serves the pull requests that follow it
-        # The `paths` filters may turn the run into a skip, and then give the reason. They also consider the earlier
-        # results on `served_refs`.
-        outcome, reason = (planned, "") if skipper is None else await skipper.apply(planned, commit, served_refs)
-        outcomes.append(outcome)
-        outcomes_of_ref.append(outcome)
-        reasons.append(reason)
-    if any(isinstance(one, FileRun) for one in outcomes):
-        return ""
-    return ", and ".join(dict.fromkeys(reasons))
-
-
-def _covers(plan: Plan, other: Plan) -> bool:
-    """Return whether `plan` runs every step of `other`. A refused plan is covered only by another refused plan."""
-    if other.refusal:
-        return bool(plan.refusal)
-    return other.selected_steps <= plan.selected_steps
 
 
 def for_version_4(moves: Sequence[HeadMove]) -> list[HeadMove]:
@@ -166,15 +100,15 @@ def for_version_4(moves: Sequence[HeadMove]) -> list[HeadMove]:
     Each pipeline file has one status on the commit, and that version allows only one run per status. So only the first
     run of each file is retained. `skips` is cleared too.
     """
-    first = {}
+    first_run_by_file = {}
     for move in reversed(moves):  # an earlier update overwrites a later one
         for run in move.runs:
             file = run.plan.git.file if run.plan.git else None
-            first[file] = run.run_id
-    kept = set(first.values())
+            first_run_by_file[file] = run.run_id
+    first_run_ids = set(first_run_by_file.values())
     downgraded = []
     for move in moves:
-        runs = tuple(run for run in move.runs if run.run_id in kept)
+        runs = tuple(run for run in move.runs if run.run_id in first_run_ids)
         downgraded.append(replace(move, runs=runs, skips=None))
     return downgraded
 
@@ -199,3 +133,81 @@ def with_unreadable_run(moves: Sequence[HeadMove], git: GitFacts, refusal: str) 
     plan = Plan(name=git.repository, dialect="pistages", tasks=(), refusal=refusal[: limits.REASON_CHARS_MAX], git=git)
     moves = [replace(move, files=(git.file,)) for move in moves]
     return [replace(moves[0], runs=(FileRun(run_id=wire.new_id(), plan=plan, source=""),)), *moves[1:]]
+
+
+class _FileResult(Mutable):
+    """What one pipeline file gives the refs of an event."""
+
+    outcomes: list[tuple[str, FileRun | FileSkip]] = field(default_factory=list)  # each with its ref
+    reasons: list[str] = field(default_factory=list)  # why some refs get no run
+
+    @property
+    def reason_for_no_run(self) -> str:
+        """Return why no ref gets a run of the file, or "" if one does."""
+        has_run = any(isinstance(outcome, FileRun) for _, outcome in self.outcomes)
+        return "" if has_run else ", and ".join(dict.fromkeys(self.reasons))
+
+
+class _PlannedPush(NamedTuple):
+    plan: Plan  # before the `paths` filters
+    outcome: FileRun | FileSkip  # after them
+
+
+async def _plan_file_for_refs(
+    planner: Planner, project: str, commits: Sequence[Commit], path_filter: PathFilter | None
+) -> _FileResult:
+    """Plan one pipeline file for each ref of an event. `commits` has one item per ref, and a push comes first."""
+    result = _FileResult()
+    push: _PlannedPush | None = None
+    for commit in commits:
+        ref = commit.git.ref
+        planned = await plan_file(planner, commit, project)
+        if isinstance(planned, str):  # the reason why the file gets no run
+            result.reasons.append(planned)
+            # A `FileSkip` says that the commit needs no run. That is untrue if only `[skip ci]` prevented the run.
+            needs_run = await asyncio.to_thread(matches_ignoring_skip_ci, commit)
+            if not needs_run:
+                result.outcomes.append((ref, FileSkip(file=commit.git.file)))
+            continue
+
+        if push is not None and _covers(push.plan, planned.plan):
+            # The pull request shares the outcome of the push, so it is skipped if the push was.
+            if isinstance(push.outcome, FileSkip):
+                result.outcomes.append((ref, push.outcome))
+            continue
+
+        # The `paths` filters may turn the run into a skip. The run for a push also serves the event's pull requests,
+        # so the filters consider the earlier results on those refs too.
+        is_push = commit.git.event is GitEvent.PUSH
+        served_refs = [other.git.ref for other in commits[1:]] if is_push else []
+        outcome: FileRun | FileSkip = planned
+        reason = ""
+        if path_filter is not None:
+            outcome, reason = await path_filter.apply(planned, commit, served_refs)
+        result.outcomes.append((ref, outcome))
+        result.reasons.append(reason)
+        if is_push:
+            push = _PlannedPush(planned.plan, outcome)
+    return result
+
+
+def _covers(plan: Plan, other: Plan) -> bool:
+    """Return whether `plan` runs every step of `other`.
+
+    A plan with a `refusal` fails at once with that message, and is covered only by another such plan.
+    """
+    if other.refusal:
+        return bool(plan.refusal)
+    return other.selected_steps <= plan.selected_steps
+
+
+def _with_outcomes(move: HeadMove, outcomes: Sequence[FileRun | FileSkip]) -> HeadMove:
+    """Return the ref update with its planned runs and its skipped pipeline files attached.
+
+    An update of a merge queue branch counts as both a push and a pull request event. A file is recorded as skipped only
+    if neither event runs it.
+    """
+    runs = tuple(outcome for outcome in outcomes if isinstance(outcome, FileRun))
+    running = {run.plan.git.file for run in runs if run.plan.git is not None}
+    skips = tuple(outcome for outcome in outcomes if isinstance(outcome, FileSkip) and outcome.file not in running)
+    return replace(move, runs=runs, skips=skips)

@@ -1,14 +1,15 @@
 """Queries a Git provider for what Git itself cannot report: a repository's identity, and who pushed to its refs.
 
-A branch "moves" when it points to a new commit. The move is "unconfirmed" until a push in the provider's history
-explains it.
+Identity matters because an address such as `acme/web` can come to mean something else. The provider's id for the
+repository (`forge_id`) tells the cases apart:
 
-A repository is "relocated" if it was renamed, or transferred to another owner. It is "replaced" if a different
-repository now has its address. The provider's id for it, `forge_id`, survives a relocation, and so tells the two apart.
-Its `fence` is the version of its stored record: a command is rejected if the record has changed since it was read.
+- The same id at another path: the repository was *relocated*, by a rename or a transfer to another owner.
+- Another id at the same path: the repository was *replaced*.
 
-A repository's `standing` is the stored result of the last check of its identity, such as `SAME` or `REPLACED`. A `span`
-is a ref's move by one or more pushes, and is "traced" if all of these pushes are known.
+The result of the last check is stored as the repository's `standing`, such as `SAME` or `REPLACED`.
+
+Pushes come from the provider's push history, which lags behind the refs. A branch's move to a new commit is
+*unconfirmed* until a push in that history explains it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from pistage.master.state.queries.repositories import repository_queries, suspen
 
 log = logging.getLogger(__name__)
 
-_ASK_S: Final = 10.0  # timeout of a provider request while an approver waits
+_APPROVAL_REQUEST_S: Final = 10.0  # timeout of a provider request while an approver waits
 _ASK_AGAIN_S: Final = 1.0
 _PAGES_MAX: Final = 5  # history pages to read for pushes that are not on the first page
 _LAG_MAX_MS: Final = 3_600_000  # how long each poll rereads the history after a move that it does not explain
@@ -44,12 +45,13 @@ _COMMITS_AT_ONCE: Final = 8  # concurrent requests for pull requests
 class PushTracker:
     """Records one repository's identity and push history from its Git provider in the state. Used on the leader.
 
-    `identify`, `follow` and `doubt` record the identity. The methods named `hear` fetch and record pushes.
+    - Identity: `identify` checks it, `follow` finds a relocated repository, and `doubt` marks it as unconfirmed.
+    - Pushes: `hear` and `hear_merges` fetch and record them, and `catch_up` looks for those that were missing.
     """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._noted = frozenset[Push]()  # pushes in the provider's last response
+        self._last_reported_pushes = frozenset[Push]()  # these are recorded already
         self._is_doubted = False  # whether `doubt` was called since the repository's id was last recorded
         #: Whether the provider's latest response showed a different repository at this address, or a different owner.
         self.is_replaced = False
@@ -161,17 +163,17 @@ class PushTracker:
         If the request fails, no error is raised, and the pushers remain unknown. `merge_pages` and `completes_run` are
         ignored, and remain only for callers written against earlier releases. `hear_merges` records merges.
         """
-        reported = [*beside, *await _answer_of(at_forge.fetch_pushes(pages))]
-        new = tuple(one for one in dict.fromkeys(reported) if one not in self._noted)
+        reported = [*beside, *await _pushes_or_nothing(at_forge.fetch_pushes(pages))]
+        new = tuple(push for push in dict.fromkeys(reported) if push not in self._last_reported_pushes)
         if new:
             await self._replica.propose(NotePushes(repository_id=repository_id, pushes=new))
-        self._noted = frozenset(reported)
+        self._last_reported_pushes = frozenset(reported)
 
     async def hear_merges(self, repository_id: str, at_forge: ForgeRepository, commits: Sequence[str]) -> None:
         """Ask the Git provider for each commit's pull request, and record who opened and who merged it."""
         for start in range(0, len(commits), _COMMITS_AT_ONCE):
-            asked = (_answer_of(at_forge.fetch_merges_of(one)) for one in commits[start : start + _COMMITS_AT_ONCE])
-            answers = await asyncio.gather(*asked)
+            batch = commits[start : start + _COMMITS_AT_ONCE]
+            answers = await asyncio.gather(*(_pushes_or_nothing(at_forge.fetch_merges_of(commit)) for commit in batch))
             reported = tuple(push for answer in answers for push in answer)
             if reported:
                 await self._replica.propose(NotePushes(repository_id=repository_id, pushes=reported))
@@ -218,9 +220,9 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
             repository = await repository_queries.with_id(snapshot, causes.repository_id)
             # The commits that these pushes added, except those already known to come from a merged pull request.
             commits = [
-                one
-                for span in causes.spans
-                for one in await repository_queries.without_author(snapshot, causes.repository_id, span)
+                commit
+                for span in causes.spans  # each is a ref's move by one or more pushes
+                for commit in await repository_queries.without_author(snapshot, causes.repository_id, span)
             ]
         if repository is None or (is_repeat and replica.now_ms() >= causes.awaited_until):
             return
@@ -230,12 +232,7 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
             pages = 1
         else:  # the first round reads further back if some of the run's pushes are unknown
             pages = 1 if causes.is_traced else _PAGES_MAX
-        with suppress(TimeoutError, PistageError):
-            async with asyncio.timeout(_ASK_S):
-                at_forge = await remotes.at_forge(repository)
-                if at_forge is not None and await tracker.identify(repository, at_forge) is None:
-                    await tracker.hear(repository.id, at_forge, pages=pages)
-                    await tracker.hear_merges(repository.id, at_forge, commits)
+        await _fetch_pushes_briefly(tracker, remotes, repository, commits, pages=pages)
         is_repeat = True
 
 
@@ -248,13 +245,28 @@ def replaced_error(repository: StoredRepository) -> PistageError:
     return PistageError(Code.CONFLICT, message, hint=hint)
 
 
+async def _fetch_pushes_briefly(
+    tracker: PushTracker, remotes: Remotes, repository: StoredRepository, commits: Sequence[str], *, pages: int
+) -> None:
+    """Record the provider's latest pushes, and who merged `commits`. Give up silently on an error or a timeout."""
+    with suppress(TimeoutError, PistageError):
+        async with asyncio.timeout(_APPROVAL_REQUEST_S):
+            at_forge = await remotes.at_forge(repository)
+            if at_forge is None:
+                return
+            identity_error = await tracker.identify(repository, at_forge)
+            if identity_error is None:
+                await tracker.hear(repository.id, at_forge, pages=pages)
+                await tracker.hear_merges(repository.id, at_forge, commits)
+
+
 def _transferred_error(repository: StoredRepository, path: str) -> PistageError:
     command = f"pistage repo add {repository.settings.forge}/{path} --name {repository.name}"
     hint = f"if the new owner may have its secrets, an admin accepts the transfer with `{command}`"
     return PistageError(Code.CONFLICT, f"{repository.name} has another owner at its Git provider", hint=hint)
 
 
-async def _answer_of(request: Awaitable[Sequence[Push]]) -> Sequence[Push]:
+async def _pushes_or_nothing(request: Awaitable[Sequence[Push]]) -> Sequence[Push]:
     try:
         return await request
     except PistageError as problem:

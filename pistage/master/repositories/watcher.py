@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from contextlib import aclosing, suppress
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 from pistage.background import run_in_thread, running, wait_at_most
@@ -23,10 +23,32 @@ from pistage.master.repositories.polling import PollContext, RepositoryPoller
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.repositories.watch import REFRESH_S, Read, ServerSlots, Watch, watch_is_gone
 from pistage.master.state.queries.repositories import repository_queries
+from pistage.value import Mutable, field
 
 T = TypeVar("T")
 _SWEEP_EVERY_S: Final = 3_600.0
 _MEASURE_EVERY_S: Final = 0.25
+
+
+class _RepositoryKey(NamedTuple):
+    """How the state reports a changed repository. Over time, one key can belong to different repositories."""
+
+    project: str
+    name: str
+
+
+class _WatchTask(NamedTuple):
+    repository_id: str
+    task: asyncio.Task[None]
+
+
+class _Leadership(Mutable):
+    """The resources that the watches use during one call of `Watcher.lead`."""
+
+    lister: HeadLister
+    group: asyncio.TaskGroup
+    slots_by_server: defaultdict[str, ServerSlots] = field(default_factory=lambda: defaultdict(ServerSlots))
+    tasks: dict[_RepositoryKey, _WatchTask] = field(default_factory=dict)
 
 
 class Watcher:
@@ -36,12 +58,12 @@ class Watcher:
     """
 
     def __init__(self, parts: PollContext, poster: StatusPoster) -> None:
-        self._parts = parts
+        self._context = parts
         self._poster = poster
         self._replica = parts.replica
         self._watches: dict[str, Watch] = {}  # by repository id
         self._by_run: dict[str, Watch] = {}  # the watch that posts each run's status, by run id
-        self._changed: set[tuple[str, str]] = set()  # (project, repository name)
+        self._changed: set[_RepositoryKey] = set()  # the repositories whose watches are out of date
         self._has_changed = asyncio.Event()
         self._is_up_to_date = asyncio.Event()  # set while `_watches` reflects every change to the repositories
         self._is_leading = False
@@ -95,7 +117,7 @@ class Watcher:
 
         It does not repeat failed fetches, so use it for one batch of queries only.
         """
-        return CommitHistory(self._parts, repository)
+        return CommitHistory(self._context, repository)
 
     async def sweep(self) -> None:
         """Periodically delete local Git clones that this master no longer needs, until cancelled.
@@ -109,85 +131,85 @@ class Watcher:
                 await self._remove_mirrors()
 
     async def _keep_space_free(self) -> None:
-        await self._parts.mirror_space.until_used()
+        await self._context.mirror_space.until_used()
         while True:
             await asyncio.sleep(_MEASURE_EVERY_S)
-            await self._parts.mirror_space.make_room()
+            await self._context.mirror_space.make_room()
 
     async def lead(self) -> None:
         """Watch every repository for new commits, until cancelled. Run this while this master is the leader."""
         self._is_leading = True
         try:
-            pool = self._parts.remotes.session.connector
+            pool = self._context.remotes.session.connector
             async with aclosing(HeadLister(pool)) as lister, asyncio.TaskGroup() as group:
-                await self._follow_state(lister, group)
+                await self._follow_state(_Leadership(lister=lister, group=group))
         finally:
             self._is_leading = False
             self._is_up_to_date.clear()
-            for known in (self._watches, self._by_run, self._changed):
-                known.clear()
+            self._watches.clear()
+            self._by_run.clear()
+            self._changed.clear()
 
-    async def _follow_state(self, lister: HeadLister, group: asyncio.TaskGroup) -> None:
+    async def _follow_state(self, leadership: _Leadership) -> None:
         """Start, update and end a `Watch` for each repository as the state changes, until cancelled."""
-        slots: defaultdict[str, ServerSlots] = defaultdict(ServerSlots)  # by Git server
-        # The repository's id and the task of its watch, by project and repository name.
-        running_as: dict[tuple[str, str], tuple[str, asyncio.Task[None]]] = {}
-
-        def begin(repository: StoredRepository) -> None:
-            looker = RepositoryPoller(self._parts, lister)
-            server = urlsplit(repository.settings.url).netloc
-            watch = Watch(repository, self._replica, looker, self._poster, slots=slots[server], by_run=self._by_run)
-            self._watches[repository.id] = watch
-            running_as[repository.project, repository.name] = repository.id, group.create_task(watch.serve())
-
-        async def update(key: tuple[str, str]) -> None:
-            """End, update or begin the watch of the repository with this project and name."""
-            async with self._replica.reader.single() as snapshot:
-                found = await repository_queries.named(snapshot, *key)
-            if key in running_as:
-                watched_id, task = running_as[key]
-                if found is None or found.id != watched_id:  # it was removed, or another now has its name
-                    del running_as[key]
-                    await self._end(watched_id, task)
-            if found is None:
-                return
-            if key in running_as:
-                self._watches[found.id].note_change(found)
-            else:
-                begin(found)
-
         async with self._replica.reader.single() as snapshot:
-            for one in await repository_queries.every(snapshot):
-                begin(one)
+            for repository in await repository_queries.every(snapshot):
+                self._start_watch(leadership, repository)
         while True:
             while self._changed:
-                await update(self._changed.pop())
+                await self._update_watch(leadership, self._changed.pop())
             self._is_up_to_date.set()
             self._has_changed.clear()
             await self._has_changed.wait()
 
-    async def _end(self, repository_id: str, task: asyncio.Task[None]) -> None:
-        del self._watches[repository_id]
-        task.cancel()
-        await asyncio.wait([task])
+    async def _update_watch(self, leadership: _Leadership, key: _RepositoryKey) -> None:
+        """Bring the watch for `key` in line with the repository that the state now has under that key, if any."""
+        async with self._replica.reader.single() as snapshot:
+            repository = await repository_queries.named(snapshot, key.project, key.name)
+        watched = leadership.tasks.get(key)
+        if watched is not None and repository is not None and repository.id == watched.repository_id:
+            self._watches[repository.id].note_change(repository)
+            return
+        if watched is not None:  # it was removed, or another repository now has its name
+            del leadership.tasks[key]
+            await self._end_watch(watched)
+        if repository is not None:
+            self._start_watch(leadership, repository)
+
+    def _start_watch(self, leadership: _Leadership, repository: StoredRepository) -> None:
+        poller = RepositoryPoller(self._context, leadership.lister)
+        slots = leadership.slots_by_server[urlsplit(repository.settings.url).netloc]
+        watch = Watch(repository, self._replica, poller, self._poster, slots=slots, by_run=self._by_run)
+        self._watches[repository.id] = watch
+        key = _RepositoryKey(repository.project, repository.name)
+        leadership.tasks[key] = _WatchTask(repository.id, leadership.group.create_task(watch.serve()))
+
+    async def _end_watch(self, watched: _WatchTask) -> None:
+        del self._watches[watched.repository_id]
+        watched.task.cancel()
+        await asyncio.wait([watched.task])
         await self._remove_mirrors()
 
     async def _remove_mirrors(self) -> None:
         # List the mirrors before reading the state, so that a new mirror is not mistaken for a leftover.
-        on_disk = [mirror.name for mirror in self._parts.mirrors.glob("*")]
+        on_disk = [mirror.name for mirror in self._context.mirrors.glob("*")]
         async with self._replica.reader.single() as snapshot:
             needed = await repository_queries.ids(snapshot)
-        await run_in_thread(remove_mirrors, self._parts.mirrors, on_disk, needed)
+        await run_in_thread(remove_mirrors, self._context.mirrors, on_disk, needed)
 
     def _on_applied(self, outcome: Outcome) -> None:
+        """Tell the watches what an applied Raft command has changed."""
         if not self._is_leading:
             return
         for run_id in self._by_run.keys() & outcome.runs:
             self._by_run[run_id].note_progress()
-        for forge in (one for one in outcome.subjects if one.kind == "forge"):
-            for watch in self._watches.values():
-                watch.note_forge(forge.project, forge.name)
-        changed = {(one.project, one.name) for one in outcome.subjects if one.kind == "repository"}
+        changed = set()
+        for subject in outcome.subjects:
+            if subject.kind == "forge":  # the settings of a Git provider
+                for watch in self._watches.values():
+                    watch.note_forge(subject.project, subject.name)
+            elif subject.kind == "repository":
+                changed.add(_RepositoryKey(subject.project, subject.name))
         if changed:
             self._changed |= changed
             self._is_up_to_date.clear()

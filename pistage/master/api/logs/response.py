@@ -1,50 +1,40 @@
-"""Produces the response to a log request: finds the start position, then reads, filters and encodes the logs.
+"""Produces the response to a log request: finds where it starts, and then sends chunks or lines from there.
 
-A request's `offset` and `limit` count in the unit `by`: bytes, chunks ("pieces") or lines. A negative offset counts
-from the end. `WITHOUT_LIMIT` is a huge number that stands for no limit. The other `LogRequestOptions` used here are:
+Logs are stored in *chunks*, as they arrived from the agent. The chunks of different *streams* (the stdout or stderr of
+one step) are interleaved, so a line can span chunks that are far apart. A line is *open* until its newline arrives.
 
-- `has_lines`: the response consists of lines. Otherwise it consists of chunks, as they arrived from the agent.
-- `has_hits`: the response has only the numbers of the matching lines.
-- `counts_lines`: `limit` is a number of lines, because `by` is lines or the request is a search. The response can still
-  consist of chunks, as in "the raw bytes of 10 lines".
-- `pattern`, `before`: search for matching lines, and only before that line number.
-- `is_followed`: wait for new output. `is_by_time`: sort by time. `has_controls`: keep ANSI control sequences.
-- `part`: how many bytes of the first chunk the client already has, when it resumes a response.
-- `is_stale`: the client accepts this master's copy of the logs, even if it is not up to date.
+The request's `offset` and `limit` count in the unit `by`: bytes, chunks or lines. A negative offset counts from the
+end. The response is one of four kinds:
 
-An `OutputPiece` refers to a chunk. If its `missing` is set, it marks a gap in the logs instead. In a list of lines,
-every `OutputPiece` is such a gap.
+- The numbers of the lines that match a search (`has_hits`), which `search_hits` encodes.
+- Lines (`has_lines`), which are put together and filtered here.
+- Chunks as server-sent events without a limit, which `event_stream` sends.
+- Chunks in any other form, which `chunks` sends.
 
-A run that reuses task results also shows the logs of the earlier runs. A "source" is one of these runs, and a "record"
-is the entry of one chunk in a source's log index. An "open" line is one that has no newline yet. Open lines are
-numbered after all complete lines.
-
-A log stream is the stdout or stderr of one step. The `selection` has the streams that the client asked for. The
-`layout` is a snapshot of their sizes and line counts, for seeking. `files.do` runs a function in a thread. An event
-stream is something else: a response of server-sent events.
+A run that reuses task results also shows the logs of the earlier runs. Each of these runs is a *source*, and a chunk is
+located by its source and its *record* in that source's log index.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
-from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, assert_never
+from typing import Final
 
 from pistage.core import limits
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.shares import FairShareSlots
 from pistage.errors import Code, PistageError
-from pistage.master.api.logs.encoding import LineWriter, encode_events
+from pistage.master.api.logs.chunks import ChunkSender, RequestedChunks
+from pistage.master.api.logs.encoding import LineWriter
 from pistage.master.api.logs.event_cache import EventCache
 from pistage.master.api.logs.event_stream import EventStream
-from pistage.master.api.logs.formats import JsonFormat, TextFormat
 from pistage.master.api.logs.live_run import LiveRunStatus
 from pistage.master.api.logs.request import WITHOUT_LIMIT, LogRequestOptions, LogResponseFormat
 from pistage.master.api.logs.search_hits import LISTED_DEFAULT, write_hits
-from pistage.master.api.logs.streaming import SLICE_BYTES, SlicedResponse
+from pistage.master.api.logs.streaming import SlicedResponse
 from pistage.master.logs.reading.fair_share import FairShare
 from pistage.master.logs.reading.files import OutputFiles
 from pistage.master.logs.reading.gaps import RETENTION
@@ -56,11 +46,6 @@ from pistage.master.logs.reading.selection import SOURCE_RECORDS_MAX, StreamSele
 from pistage.master.logs.reading.walk import (
     OutputPiece,
     PieceBatch,
-    RecordWalk,
-    limit_batches,
-    sorted_by_time,
-    split_large,
-    with_data,
 )
 from pistage.master.logs.run_index import StreamKey
 from pistage.master.state.timestamps import FOREVER
@@ -68,9 +53,6 @@ from pistage.value import replace
 
 #: The response header with the total number of lines in the requested streams.
 LINES: Final = "Pistage-Lines"
-_READ_BYTES: Final = 256 * limits.KIB  # per read, for one client
-_SMALL_READ_BYTES: Final = _READ_BYTES // 8  # the same with more than `_FEW_READERS` clients
-_FEW_READERS: Final = 64  # up to this many clients, large reads are worth their memory
 _LINES_AT_ONCE: Final = 256
 
 
@@ -85,7 +67,7 @@ class ReaderResources:
         self.files = OutputFiles(directory)
         self.searchers = SearchPool()
         self.turns = FairShare()
-        self._places = FairShareSlots("log readers", is_lone)
+        self._slots = FairShareSlots("log readers", is_lone)
         self.event_cache = EventCache(self.files, self.turns)
 
     @contextmanager
@@ -95,7 +77,7 @@ class ReaderResources:
         Visitors are admitted only while half of the capacity is free.
 
         Raises PistageError `unavailable` if too many clients are already reading. There are two limits:
-        `turns.readers` counts all clients, and `_places` keeps each project within its fair share.
+        `turns.readers` counts all clients, and `_slots` keeps each project within its fair share.
         """
         most = limits.READERS_MAX // 2 if is_visitor else limits.READERS_MAX  # reserve capacity for members
         if self.turns.readers >= most:
@@ -104,7 +86,7 @@ class ReaderResources:
             )
         self.turns.readers += 1
         try:
-            with self._places.taken(project, limits.READERS_MAX):
+            with self._slots.taken(project, limits.READERS_MAX):
                 yield
         finally:
             self.turns.readers -= 1
@@ -130,16 +112,13 @@ class LogResponse:
         self._live = live
         self._sender = sender
         self._start = OutputPosition()
-        # How far the requested offset lies beyond the end of the logs so far. That much new output is skipped: bytes by
-        # `limit_batches`, and the lines of a response in raw bytes by `_skip_lines`.
-        self._to_skip = 0
+        self._to_skip = 0  # how far the requested offset lies beyond the end of the logs so far
         self._first_line = 0  # a response of lines leaves out those with a lower number
-        # How many more lines may be sent. For hits, the limit applies only to the listed numbers, and all are counted.
-        # A limit in bytes or chunks is never counted down here, because `limit_batches` applies it.
-        self._left = WITHOUT_LIMIT if options.has_hits else options.limit
+        # For hits, the limit applies only to the listed numbers, and all matching lines are counted.
+        self._lines_left = WITHOUT_LIMIT if options.has_hits else options.limit
         self.next_line = 0  # the first line that has not been searched yet
         self.total_lines = 0  # includes unfinished lines; set only if lines are counted
-        self._layout: SelectionLayout
+        self._layout: SelectionLayout  # the sizes and line counts of the streams, which `prepare` reads
 
     async def prepare(self) -> None:
         """Find where in the run's logs the response starts.
@@ -157,7 +136,7 @@ class LogResponse:
         is_empty = not any(sizes.total() for sizes in self._layout.sizes)
         if is_empty and self._options.form is LogResponseFormat.BYTES and not self._options.is_stale:
             await self._live.refuse_if_lost(self._selection)  # an empty response would suggest that there was no output
-        await self._files.do(self._find_start)
+        await self._files.do(self._find_start)  # `do` runs it in a thread
         if self._options.counts_lines:
             self.total_lines = await self._files.do(lambda: self._layout.lines + len(self._layout.open_lines()))
             self._sender.headers[LINES] = str(self.total_lines)
@@ -173,7 +152,7 @@ class LogResponse:
         else:
             self._start, self._to_skip = layout.find(options.by, options.offset)
             self._first_line = options.offset if options.by is OutputUnit.LINE else 0
-        if options.part:
+        if options.part:  # the client resumes a response, and has this many bytes of the first chunk already
             self._start = replace(self._start, skip=options.part)
         if options.query.since:
             self._start = max(self._start, layout.find_first_in_time())
@@ -195,58 +174,22 @@ class LogResponse:
         if self._options.has_lines:
             return await self._write_lines()
         if self._options.form is LogResponseFormat.EVENTS and self._options.limit == WITHOUT_LIMIT:
-            return await self._stream()
-        async with aclosing(self._batches()) as batches:
-            match self._options.form:
-                case LogResponseFormat.BYTES:
-                    await self._write_bytes(batches)
-                case LogResponseFormat.TEXT:
-                    await self._write_text(batches)
-                case LogResponseFormat.JSON:
-                    await self._write_pieces(batches)
-                case LogResponseFormat.EVENTS:
-                    await self._write_events(batches)
-                case _:
-                    assert_never(self._options.form)
+            return await self._write_event_stream()
+        return await ChunkSender(self._requested_chunks(), self._sender).write()
 
-    async def _batches(self) -> AsyncGenerator[PieceBatch, None]:
-        """Read the log chunks that the client requested, and yield them in batches.
-
-        This applies the request's start position, sort order and limit.
-        """
-        options = self._options
-        layout = self._layout
-        # For each source, the record number from which on all logs are later than the requested time range.
-        ends = [layout.end_in_time(source) for source in range(len(layout.counts))]
-        walk = RecordWalk(
-            files=self._files,
+    def _requested_chunks(self) -> RequestedChunks:
+        return RequestedChunks(
+            options=self._options,
             selection=self._selection,
+            layout=self._layout,
+            start=self._start,
+            to_skip=self._to_skip,
+            files=self._files,
+            turns=self._resources.turns,
             live=self._live,
-            ends=ends,
-            is_followed=options.is_followed,
-            has_all_times=options.has_lines,  # lines are filtered by time later, in `_select`
         )
-        limit = WITHOUT_LIMIT if options.counts_lines else options.limit  # a limit on lines is applied through `_left`
-        async with (
-            aclosing(walk.batches(self._start)) as arrived,
-            aclosing(sorted_by_time(arrived) if options.is_by_time else arrived) as ordered,
-            aclosing(limit_batches(ordered, options.by, self._to_skip, limit)) as wanted,
-        ):
-            async for batch in wanted:
-                yield batch
 
-    def _read(self, batches: AsyncIterator[PieceBatch]) -> AsyncIterator[list[tuple[OutputPiece, bytes]]]:
-        # A chunk of up to 256 KiB stays in memory while a client is slow. To save memory, chunks can be split, but only
-        # for responses in raw bytes or text.
-        is_divisible = not self._options.has_lines and self._options.form in {
-            LogResponseFormat.BYTES,
-            LogResponseFormat.TEXT,
-        }
-        if is_divisible and self._resources.turns.readers > _FEW_READERS:
-            return with_data(self._files, self._selection, split_large(batches, _SMALL_READ_BYTES), _SMALL_READ_BYTES)
-        return with_data(self._files, self._selection, batches, _READ_BYTES)
-
-    async def _stream(self) -> None:
+    async def _write_event_stream(self) -> None:
         run_events = self._resources.event_cache.of(self._selection.run_id, self._selection.sources)
         stream = EventStream(
             self._selection,
@@ -258,105 +201,15 @@ class LogResponse:
         )
         await stream.write()
 
-    # --- chunks -----------------------------------------------------------------------------------------------
-
-    async def _write_bytes(self, batches: AsyncIterator[PieceBatch]) -> None:
-        async for pieces in self._read(batches):
-            data = b"".join(data for _, data in pieces) if len(pieces) > 1 else pieces[0][1]
-            pieces.clear()
-            if self._options.by is OutputUnit.LINE:
-                data = self._cut_to_lines(data)
-            sending = self._sender.send(data)
-            del data  # like `pieces.clear()`, this frees memory while a slow client is awaited
-            await sending
-            if not self._left:
-                return
-
-    def _cut_to_lines(self, data: bytes) -> bytes:
-        """Trim a block of log bytes to the range of lines that the client requested.
-
-        Successive calls continue counting lines where the previous block ended.
-        """
-        start = self._skip_lines(data)
-        end = self._take_lines(data, start) if self._left < WITHOUT_LIMIT else len(data)
-        return data[start:end]
-
-    def _skip_lines(self, data: bytes) -> int:
-        """Count `_to_skip` down over the lines of `data`, and return the offset of the first byte to send."""
-        start = 0
-        while self._to_skip and start < len(data):
-            newline = data.find(b"\n", start)
-            if newline >= 0:
-                start = newline + 1
-                self._to_skip -= 1
-            else:
-                start = len(data)
-        return start
-
-    def _take_lines(self, data: bytes, start: int) -> int:
-        """Count `_left` down over the lines from `start` on, and return the offset after the last byte to send."""
-        end = start
-        while self._left:
-            newline = data.find(b"\n", end)
-            if newline < 0:
-                return len(data)
-            end = newline + 1
-            self._left -= 1
-        return end
-
-    async def _write_text(self, batches: AsyncIterator[PieceBatch]) -> None:
-        text = TextFormat(has_controls=self._options.has_controls)
-        async for pieces in self._read(batches):
-            for item, data in pieces:
-                if item.missing is None:
-                    await self._add_in_slices(partial(text.piece, item.record), data)
-                else:
-                    await self._sender.add(text.gap(item.record, item.missing))
-            await self._sender.flush()
-        await self._sender.add(text.rest())
-
-    async def _add_in_slices(self, text_of: Callable[[bytes], str], data: bytes) -> None:
-        """Convert a log chunk to text with `text_of` and add it to the response, a small part at a time.
-
-        Converting a large chunk with terminal control sequences at once could block the event loop for so long that a
-        busy leader loses its leadership.
-        """
-        for start in range(0, len(data), SLICE_BYTES):
-            if start:
-                await self._sender.flush()
-            await self._sender.add(text_of(data[start : start + SLICE_BYTES]))
-
-    async def _write_pieces(self, batches: AsyncIterator[PieceBatch]) -> None:
-        json_format = JsonFormat(self._selection)
-        async for pieces in self._read(batches):
-            for item, data in pieces:
-                encoded = json_format.piece(item, data) if item.missing is None else json_format.gap(item, item.missing)
-                await self._sender.add(encoded + "\n")
-            await self._sender.flush()
-
-    async def _write_events(self, batches: AsyncIterator[PieceBatch]) -> None:
-        json_format = JsonFormat(self._selection)
-        async for pieces in self._read(batches):
-            for item, data in pieces:
-                if item.missing is None:
-                    for event_id, _, encoded in encode_events(json_format, item, data):
-                        await self._sender.event(event_id, "output", encoded)
-                else:
-                    await self._sender.event(str(item.id), "gap", json_format.gap(item, item.missing))
-            await self._sender.flush()
-        await self._sender.end_events()
-
-    # --- lines ---------------------------------------------------------------------------------------------------
-
     async def _write_lines(self) -> None:
         writer = LineWriter(self._options, self._selection, self._files, self._sender)
         async with aclosing(self.lines()) as found:
             async for lines in found:
-                for one in lines:
-                    if isinstance(one, OutputPiece):
-                        await writer.gap(one)
+                for item in lines:
+                    if isinstance(item, OutputPiece):
+                        await writer.gap(item)
                     else:
-                        await writer.line(one)
+                        await writer.line(item)
                 await self._sender.flush()
 
     async def _write_hits(self) -> None:
@@ -367,9 +220,9 @@ class LogResponse:
             )
 
     async def lines(self) -> AsyncGenerator[Sequence[LineSpan | OutputPiece], None]:
-        """Yield the log lines that the client requested, in batches, together with markers for missing output.
+        """Yield the log lines that the client requested, in batches. An `OutputPiece` among them marks a gap.
 
-        Lines that have no newline yet come last.
+        Open lines come last.
         """
         options = self._options
         splitter = LineSplitter(self._start.line)
@@ -378,59 +231,67 @@ class LogResponse:
             search = LineSearch(
                 options.pattern, self._search_pool, self._files, self._selection, self._start, before=options.before
             )
-        # `reader` turns chunks into lines. There are three cases:
-        # - Without a search, the splitter yields every line.
-        # - A search in the order of arrival splits the chunks itself, and yields only the matching lines.
-        # - A search cannot sort by time. The splitter then yields every line, and `_filter_matching` tests each.
+        # A search can split the chunks into lines itself, but not in the order of time.
         reader: LineSplitter | LineSearch = splitter if search is None or options.is_by_time else search
-        async with aclosing(self._batches()) as batches:
-            found = reader.found(batches) if isinstance(reader, LineSearch) else self._all_lines(batches, splitter)
-            async with aclosing(found):
-                async for some in found:
-                    self.next_line = search.number if search is not None else splitter.number
-                    if search is not None and options.is_by_time:
-                        yield self._select(await _filter_matching(search, some))
-                    else:
-                        yield self._select(some)
-                    if not self._left:
-                        return
+        async with aclosing(self._complete_lines(reader, search)) as found:
+            async for lines in found:
+                yield self._select(lines)
+                if not self._lines_left:
+                    return
         if search is not None and search.is_at_limit:  # the search stopped at the line `options.before`
             return
         for line in await self._open_lines(reader):
             if search is None or await search.matches(line):
                 yield self._select([line])
-                if not self._left:
+                if not self._lines_left:
                     return
 
-    async def _all_lines(
-        self, batches: AsyncIterator[PieceBatch], lines: LineSplitter
-    ) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
-        """Split batches of log chunks into lines, and yield the lines in batches, together with markers for missing
-        output.
+    async def _complete_lines(
+        self, reader: LineSplitter | LineSearch, search: LineSearch | None
+    ) -> AsyncGenerator[Sequence[LineSpan | OutputPiece], None]:
+        """Yield the complete lines that `reader` finds in the chunks. With a `search`, yield only those that match."""
+        chunks = self._requested_chunks()
+        async with aclosing(chunks.batches()) as batches:
+            if isinstance(reader, LineSearch):
+                async with aclosing(reader.found(batches)) as found:
+                    async for matching_lines in found:
+                        self.next_line = reader.number
+                        yield matching_lines
+                return
+            async with aclosing(self._split_into_lines(chunks, batches, reader)) as split:
+                async for lines in split:
+                    if search is None:
+                        self.next_line = reader.number
+                        yield lines
+                    else:
+                        self.next_line = search.number
+                        yield await _filter_matching(search, lines)
 
-        No search pattern is applied.
-        """
-        async for pieces in self._read(batches):
+    async def _split_into_lines(
+        self, chunks: RequestedChunks, batches: AsyncIterator[PieceBatch], splitter: LineSplitter
+    ) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
+        """Yield every complete line and every gap in `batches`, a few hundred at a time."""
+        async for pieces in chunks.with_contents(batches):
             # Reading may have begun in the middle of a stream's line. Look up where each such line starts.
-            for source, keys in lines.unknown_streams([item for item, _ in pieces]).items():
-                lines.set_line_starts(source, await self._line_starts(source, keys))
-            for item, data in pieces:
-                found = lines.feed(item, data)
-                while some := list(islice(found, _LINES_AT_ONCE)):
-                    yield some
+            for source, keys in splitter.unknown_streams([piece for piece, _ in pieces]).items():
+                splitter.set_line_starts(source, await self._line_starts(source, keys))
+            for piece, data in pieces:
+                found = splitter.feed(piece, data)
+                while lines := list(islice(found, _LINES_AT_ONCE)):
+                    yield lines
 
     async def _line_starts(self, source: int, keys: set[StreamKey]) -> dict[StreamKey, LineStart]:
         directory = self._files.of(self._selection.sources[source])
         return await self._files.do(lambda: line_starts_of(directory, keys, self._start.record))
 
-    async def _open_lines(self, read: LineSplitter | LineSearch) -> list[LineSpan]:
+    async def _open_lines(self, reader: LineSplitter | LineSearch) -> list[LineSpan]:
         """Return the unfinished last line of each log stream, that is, any text after the last newline.
 
-        `read` is the object that split or searched the logs for this response. There are three cases:
+        `reader` is the object that split or searched the logs for this response. There are three cases:
 
-        - `read` has seen all logs, or the client has limited the response in bytes or chunks: use only its lines.
-        - `read` stopped at a requested time: use only the stored logs.
-        - `read` started in the middle: use its lines, and the stored logs for the streams that it has not seen.
+        - `reader` has seen all logs, or the client has limited the response in bytes or chunks: use only its lines.
+        - `reader` stopped at a requested time: use only the stored logs.
+        - `reader` started in the middle: use its lines, and the stored logs for the streams that it has not seen.
 
         The function `open_lines` sorts the lines, and numbers them from its second argument on.
         """
@@ -439,15 +300,15 @@ class LogResponse:
         is_limited_by_size = options.limit < WITHOUT_LIMIT and not options.counts_lines  # in bytes or chunks
         has_read_everything = self._start == OutputPosition() and until == FOREVER
         if is_limited_by_size or has_read_everything:
-            return open_lines(read.unfinished(), read.number)
+            return open_lines(reader.unfinished(), reader.number)
         layout = await self._live.layout(self._selection) if options.is_followed else self._layout
         starts = await self._files.do(layout.open_lines)
         stored = {(source, key): _open_line_at(source, start) for (source, key), start in starts.items()}
         if until < FOREVER:
-            # `read` stopped at the time `until`. Its unfinished lines may have ended since, so they cannot be used.
+            # `reader` stopped at the time `until`. Its unfinished lines may have ended since, so they cannot be used.
             return open_lines(stored, layout.lines)
-        of_unread_streams = {key: stored[key] for key in stored.keys() - read.streams}
-        return open_lines(of_unread_streams | read.unfinished(), read.number)
+        of_unread_streams = {key: stored[key] for key in stored.keys() - reader.streams}
+        return open_lines(of_unread_streams | reader.unfinished(), reader.number)
 
     def _select(self, found: Sequence[LineSpan | OutputPiece]) -> list[LineSpan | OutputPiece]:
         """Filter the log lines in `found` by the requested line range, time range and limit.
@@ -457,16 +318,17 @@ class LogResponse:
         wanted: list[LineSpan | OutputPiece] = []
         times = self._selection.query
         before = self._options.before or WITHOUT_LIMIT
-        for one in found:
-            if isinstance(one, OutputPiece):
+        for item in found:
+            if isinstance(item, OutputPiece):
                 # A gap caused by retention has the time of the deletion, so the time filter does not apply.
-                if times.includes_time(one.record.at) or (one.missing is not None and one.missing.reason == RETENTION):
-                    wanted.append(one)
-            elif self._first_line <= one.number < before and times.includes_time(one.record.at):
-                wanted.append(one)
+                is_deleted = item.missing is not None and item.missing.reason == RETENTION
+                if is_deleted or times.includes_time(item.record.at):
+                    wanted.append(item)
+            elif self._first_line <= item.number < before and times.includes_time(item.record.at):
+                wanted.append(item)
                 if self._options.counts_lines:
-                    self._left -= 1
-                if not self._left:
+                    self._lines_left -= 1
+                if not self._lines_left:
                     break
         return wanted
 
@@ -479,4 +341,4 @@ def _open_line_at(source: int, start: LineStart) -> LineSpan:
 
 
 async def _filter_matching(search: LineSearch, found: Sequence[LineSpan | OutputPiece]) -> list[LineSpan | OutputPiece]:
-    return [one for one in found if isinstance(one, LineSpan) and await search.matches(one)]
+    return [item for item in found if isinstance(item, LineSpan) and await search.matches(item)]

@@ -8,13 +8,14 @@ behavior, and `need` adds tools to the task.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from pistage.core.values.nodes import shortened
 from pistage.importers.conversion import NotConvertedError
 from pistage.importers.github.drafts import ActionConverter, ActionStep
 from pistage.importers.github.manifests import CHROME
+from pistage.value import Frozen
 
 #: A placeholder for an input of the action. It has four forms:
 #:
@@ -22,105 +23,211 @@ from pistage.importers.github.manifests import CHROME
 #: - `<args:check>` is the value of `args`, or `check` if it is not given.
 #: - `<version?==>` is `==` followed by the value of `version`, or nothing if it is not given.
 #: - `<strict! --strict>` is ` --strict` if the input `strict` is true, and nothing otherwise.
-_INPUT: Final = re.compile(r"<([a-z_-]+)(?:([:?!])([^>]*))?>")
-#: Maps the name of an action to a pair: the script that replaces it, and the inputs to ignore because they do not
-#: change the result. Spaces separate several actions in a key, and several ignored inputs. An input that is listed
-#: with a value, such as `type=zip`, is ignored only if it has that value.
-_COMMANDS: Final = {
-    "pre-commit/action": ("pip install pre-commit\npre-commit run --show-diff-on-failure <extra_args:--all-files>", ""),
-    "j178/prek-action": ("pip install prek<prek-version?==>\nprek run <extra-args:--all-files>", "token cache"),
-    "astral-sh/ruff-action chartboost/ruff-action": (
-        "pip install ruff<version?==>\nruff <args:check> <src:.>",
-        "github-token",
-    ),
-    "psf/black": ("pip install black<version?==>\nblack <options:--check --diff> <src:.>", ""),
-    "crate-ci/typos": ("pip install typos\ntypos<config? --config > <files:.>", ""),
-    "codespell-project/actions-codespell": (
-        "pip install codespell\ncodespell<skip? --skip ><ignore_words_file? -I ><ignore_words_list? -L > <path:.>",
-        "",
-    ),
-    "snok/install-poetry": (
-        "pipx install poetry<version?==>\npoetry config virtualenvs.create <virtualenvs-create:true>\n"
-        "poetry config virtualenvs.in-project <virtualenvs-in-project:false>",
-        "installer-parallel",
-    ),
-    "abatilo/actions-poetry": ("pipx install poetry<poetry-version?==>", ""),
-    "ibiqlik/action-yamllint": (
-        "shopt -s globstar\nyamllint<config_file? -c ><strict! --strict><no_warnings! --no-warnings> <file_or_dir:.>",
-        "format",
-    ),
-    "dominikh/staticcheck-action": (
-        "GOTOOLCHAIN=auto go install honnef.co/go/tools/cmd/staticcheck@<version:latest>\n<working-directory?cd >\n"
-        '"$(go env GOPATH)/bin/staticcheck" -tags "<build-tags:>" -checks "<checks:inherit>"'
-        " -go <min-go-version:module> ./...",
-        "install-go=false use-cache cache-key",
-    ),
-    "lycheeverse/lychee-action": (
-        "mkdir -p /tmp/lychee lychee; file=lychee-$(uname -m)-unknown-linux-gnu.tar.gz\n"
-        'curl -fsSLo /tmp/lychee.tgz "https://github.com/lycheeverse/lychee/releases/latest/download/$file"\n'
-        "tar -xf /tmp/lychee.tgz -C /tmp/lychee\n"
-        '"$(find /tmp/lychee -type f -name lychee)" --format markdown --output lychee/out.md \\\n'
-        "  <args:--verbose --no-progress './**/*.md' './**/*.html' './**/*.rst'> || status=$?\n"
-        "cat lychee/out.md\n! grep -E 'Total +[|] +0' lychee/out.md || exit 1\nexit \"${status:-0}\"",
-        "fail=true failifempty=true format=markdown jobsummary debug",
-    ),
-    "thedoctor0/zip-release": (
-        '<directory?cd >\nzip -r "<filename:release.zip>" <path:.><exclusions? -x ><custom? >',
-        "type=zip",
-    ),
-    "superfly/flyctl-actions/setup-flyctl": (
-        "curl -fsSL https://fly.io/install.sh -o /tmp/fly.sh\nFLYCTL_INSTALL=/usr/local sh /tmp/fly.sh<version? >",
-        "",
-    ),
-    "rustsec/audit-check actions-rs/audit-check": ("cargo install --locked cargo-audit\ncargo audit", "token"),
-    "anchore/sbom-action/download-syft": (
-        "curl -fsSL https://get.anchore.io/syft -o /tmp/syft.sh\nsh /tmp/syft.sh -b /usr/local/bin<syft-version? v>",
-        "",
-    ),
-    "sigstore/cosign-installer": (
-        "curl -fsSLo /usr/local/bin/cosign \\\n"
-        '  "https://github.com/sigstore/cosign/releases/latest/download/cosign-linux-$(dpkg --print-architecture)"\n'
-        "chmod +x /usr/local/bin/cosign",
-        "",
-    ),
-    "actions-rs/clippy-check": ("cargo<toolchain? +> clippy <args:>", "token name use-cross=false"),
-    "embarkstudios/cargo-deny-action": (
-        "cargo install --locked cargo-deny\ncargo deny <arguments:--all-features> <command:check>",
-        "log-level",
-    ),
-    "browser-actions/setup-chrome": (f"{CHROME}\ngoogle-chrome --version", "install-dependencies"),
-    "helm/kind-action": (
-        "kind create cluster --name <cluster_name:chart-testing> --wait <wait:60s><config? --config >"
-        "<node_image? --image >",
-        "verbosity",
-    ),
-    "gradle/actions/wrapper-validation gradle/wrapper-validation-action": (
-        "curl -fsSL https://services.gradle.org/versions/all -o /tmp/gradle-versions\n"
-        "find . -name gradle-wrapper.jar -exec sha256sum {} + >/tmp/gradle-wrappers; [ -s /tmp/gradle-wrappers ]\n"
-        'while read -r sum file; do\n  grep -q "$sum" /tmp/gradle-versions || { echo "unknown: $file"; exit 1; }\n'
-        "done </tmp/gradle-wrappers",
-        "",
-    ),
-    "ludeeus/action-shellcheck": (
-        "{ find <scandir:.> -type f -regex '.*\\.\\(ba\\|k\\|\\)sh'\n"
-        "  find <scandir:.> -type f ! -name '*.*' -perm /111 -exec grep -lE '^#!.*[/ ][abk]*sh\\b' {} + || true\n"
-        "} | grep -vE '/\\.git/|/mvnw$' | xargs -rd '\\n' shellcheck<severity? --severity >",
-        "format",
-    ),
-    "awalsh128/cache-apt-pkgs-action": ("sudo apt-get install -y <packages>", "version execute_install_scripts"),
-    "federicocarboni/setup-ffmpeg animmouse/setup-ffmpeg": ("sudo apt-get install -y ffmpeg", "github-token token"),
-    "arduino/setup-task go-task/setup-task": (
-        "curl -fsSL https://taskfile.dev/install.sh -o /tmp/task.sh\nsh /tmp/task.sh -b /usr/local/bin<version? v>",
-        "repo-token",
-    ),
-    "extractions/setup-just": (
-        "curl -fsSL https://just.systems/install.sh -o /tmp/just.sh\n"
-        "bash /tmp/just.sh --to /usr/local/bin<just-version? --tag >",
-        "github-token",
-    ),
-}
+_PLACEHOLDER: Final = re.compile(r"<([a-z_-]+)(?:([:?!])([^>]*))?>")
 #: Maps the start of a script to the tools that the task must install for it.
 _TOOLS: Final = {"cargo": ["rust"], "GOTOOLCHAIN=auto go": ["go"], "kind": ["kubernetes-kind", "kubectl"]}
+
+
+class _Replacement(Frozen):
+    """The commands that replace one or more equivalent actions."""
+
+    actions: Sequence[str]
+    script: Sequence[str]  # its lines, with placeholders for the action's inputs
+    #: The inputs that do not change the result, separated by spaces. One that is listed with a value, such as
+    #: `type=zip`, is ignored only if it has that value.
+    ignored: str = ""
+
+    def convert(self, step: ActionStep) -> str:
+        script = "\n".join(self.script)
+        step.ignore(self.ignored)
+        step.say("it became commands, which use the program's newest version unless an input names one")
+        step.need(*_tools_for(script))
+        return filled(step, script)
+
+
+_REPLACEMENTS: Final = (
+    _Replacement(
+        actions=["pre-commit/action"],
+        script=["pip install pre-commit", "pre-commit run --show-diff-on-failure <extra_args:--all-files>"],
+    ),
+    _Replacement(
+        actions=["j178/prek-action"],
+        script=["pip install prek<prek-version?==>", "prek run <extra-args:--all-files>"],
+        ignored="token cache",
+    ),
+    _Replacement(
+        actions=["astral-sh/ruff-action", "chartboost/ruff-action"],
+        script=["pip install ruff<version?==>", "ruff <args:check> <src:.>"],
+        ignored="github-token",
+    ),
+    _Replacement(
+        actions=["psf/black"],
+        script=["pip install black<version?==>", "black <options:--check --diff> <src:.>"],
+    ),
+    _Replacement(
+        actions=["crate-ci/typos"],
+        script=["pip install typos", "typos<config? --config > <files:.>"],
+    ),
+    _Replacement(
+        actions=["codespell-project/actions-codespell"],
+        script=[
+            "pip install codespell",
+            "codespell<skip? --skip ><ignore_words_file? -I ><ignore_words_list? -L > <path:.>",
+        ],
+    ),
+    _Replacement(
+        actions=["snok/install-poetry"],
+        script=[
+            "pipx install poetry<version?==>",
+            "poetry config virtualenvs.create <virtualenvs-create:true>",
+            "poetry config virtualenvs.in-project <virtualenvs-in-project:false>",
+        ],
+        ignored="installer-parallel",
+    ),
+    _Replacement(
+        actions=["abatilo/actions-poetry"],
+        script=["pipx install poetry<poetry-version?==>"],
+    ),
+    _Replacement(
+        actions=["ibiqlik/action-yamllint"],
+        script=[
+            "shopt -s globstar",
+            "yamllint<config_file? -c ><strict! --strict><no_warnings! --no-warnings> <file_or_dir:.>",
+        ],
+        ignored="format",
+    ),
+    _Replacement(
+        actions=["dominikh/staticcheck-action"],
+        script=[
+            "GOTOOLCHAIN=auto go install honnef.co/go/tools/cmd/staticcheck@<version:latest>",
+            "<working-directory?cd >",
+            (
+                '"$(go env GOPATH)/bin/staticcheck" -tags "<build-tags:>" -checks'
+                ' "<checks:inherit>" -go <min-go-version:module> ./...'
+            ),
+        ],
+        ignored="install-go=false use-cache cache-key",
+    ),
+    _Replacement(
+        actions=["lycheeverse/lychee-action"],
+        script=[
+            "mkdir -p /tmp/lychee lychee; file=lychee-$(uname -m)-unknown-linux-gnu.tar.gz",
+            'curl -fsSLo /tmp/lychee.tgz "https://github.com/lycheeverse/lychee/releases/latest/download/$file"',
+            "tar -xf /tmp/lychee.tgz -C /tmp/lychee",
+            '"$(find /tmp/lychee -type f -name lychee)" --format markdown --output lychee/out.md \\',
+            "  <args:--verbose --no-progress './**/*.md' './**/*.html' './**/*.rst'> || status=$?",
+            "cat lychee/out.md",
+            "! grep -E 'Total +[|] +0' lychee/out.md || exit 1",
+            'exit "${status:-0}"',
+        ],
+        ignored="fail=true failifempty=true format=markdown jobsummary debug",
+    ),
+    _Replacement(
+        actions=["thedoctor0/zip-release"],
+        script=["<directory?cd >", 'zip -r "<filename:release.zip>" <path:.><exclusions? -x ><custom? >'],
+        ignored="type=zip",
+    ),
+    _Replacement(
+        actions=["superfly/flyctl-actions/setup-flyctl"],
+        script=[
+            "curl -fsSL https://fly.io/install.sh -o /tmp/fly.sh",
+            "FLYCTL_INSTALL=/usr/local sh /tmp/fly.sh<version? >",
+        ],
+    ),
+    _Replacement(
+        actions=["rustsec/audit-check", "actions-rs/audit-check"],
+        script=["cargo install --locked cargo-audit", "cargo audit"],
+        ignored="token",
+    ),
+    _Replacement(
+        actions=["anchore/sbom-action/download-syft"],
+        script=[
+            "curl -fsSL https://get.anchore.io/syft -o /tmp/syft.sh",
+            "sh /tmp/syft.sh -b /usr/local/bin<syft-version? v>",
+        ],
+    ),
+    _Replacement(
+        actions=["sigstore/cosign-installer"],
+        script=[
+            "curl -fsSLo /usr/local/bin/cosign \\",
+            (
+                '  "https://github.com/sigstore/cosign/releases/latest/download/'
+                'cosign-linux-$(dpkg --print-architecture)"'
+            ),
+            "chmod +x /usr/local/bin/cosign",
+        ],
+    ),
+    _Replacement(
+        actions=["actions-rs/clippy-check"],
+        script=["cargo<toolchain? +> clippy <args:>"],
+        ignored="token name use-cross=false",
+    ),
+    _Replacement(
+        actions=["embarkstudios/cargo-deny-action"],
+        script=["cargo install --locked cargo-deny", "cargo deny <arguments:--all-features> <command:check>"],
+        ignored="log-level",
+    ),
+    _Replacement(
+        actions=["browser-actions/setup-chrome"],
+        script=[CHROME, "google-chrome --version"],
+        ignored="install-dependencies",
+    ),
+    _Replacement(
+        actions=["helm/kind-action"],
+        script=[
+            (
+                "kind create cluster --name <cluster_name:chart-testing> --wait <wait:60s><config? --config >"
+                "<node_image? --image >"
+            )
+        ],
+        ignored="verbosity",
+    ),
+    _Replacement(
+        actions=["gradle/actions/wrapper-validation", "gradle/wrapper-validation-action"],
+        script=[
+            "curl -fsSL https://services.gradle.org/versions/all -o /tmp/gradle-versions",
+            "find . -name gradle-wrapper.jar -exec sha256sum {} + >/tmp/gradle-wrappers; [ -s /tmp/gradle-wrappers ]",
+            "while read -r sum file; do",
+            '  grep -q "$sum" /tmp/gradle-versions || { echo "unknown: $file"; exit 1; }',
+            "done </tmp/gradle-wrappers",
+        ],
+    ),
+    _Replacement(
+        actions=["ludeeus/action-shellcheck"],
+        script=[
+            "{ find <scandir:.> -type f -regex '.*\\.\\(ba\\|k\\|\\)sh'",
+            "  find <scandir:.> -type f ! -name '*.*' -perm /111 -exec grep -lE '^#!.*[/ ][abk]*sh\\b' {} + || true",
+            "} | grep -vE '/\\.git/|/mvnw$' | xargs -rd '\\n' shellcheck<severity? --severity >",
+        ],
+        ignored="format",
+    ),
+    _Replacement(
+        actions=["awalsh128/cache-apt-pkgs-action"],
+        script=["sudo apt-get install -y <packages>"],
+        ignored="version execute_install_scripts",
+    ),
+    _Replacement(
+        actions=["federicocarboni/setup-ffmpeg", "animmouse/setup-ffmpeg"],
+        script=["sudo apt-get install -y ffmpeg"],
+        ignored="github-token token",
+    ),
+    _Replacement(
+        actions=["arduino/setup-task", "go-task/setup-task"],
+        script=[
+            "curl -fsSL https://taskfile.dev/install.sh -o /tmp/task.sh",
+            "sh /tmp/task.sh -b /usr/local/bin<version? v>",
+        ],
+        ignored="repo-token",
+    ),
+    _Replacement(
+        actions=["extractions/setup-just"],
+        script=[
+            "curl -fsSL https://just.systems/install.sh -o /tmp/just.sh",
+            "bash /tmp/just.sh --to /usr/local/bin<just-version? --tag >",
+        ],
+        ignored="github-token",
+    ),
+)
 
 
 def filled(step: ActionStep, script: str) -> str:
@@ -140,7 +247,8 @@ def filled(step: ActionStep, script: str) -> str:
             raise NotConvertedError(f"it is converted only with '{name}'")
         return given
 
-    return "".join(f"{line.rstrip()}\n" for line in _INPUT.sub(value, script).splitlines() if line)
+    lines = _PLACEHOLDER.sub(value, script).splitlines()
+    return "".join(f"{line.rstrip()}\n" for line in lines if line)
 
 
 def _pinned_version(step: ActionStep, source: str) -> str:
@@ -156,30 +264,20 @@ def _tools_for(script: str) -> list[str]:
     return next((tools for start, tools in _TOOLS.items() if script.startswith(start)), [])
 
 
-def _command(script: str, ignored: str) -> ActionConverter:
-    def convert(step: ActionStep) -> str:
-        step.ignore(ignored)
-        step.say("it became commands, which use the program's newest version unless an input names one")
-        step.need(*_tools_for(script))
-        return filled(step, script)
-
-    return convert
-
-
-def _cargo(step: ActionStep) -> str:
+def _convert_cargo(step: ActionStep) -> str:
     program = "cargo install --locked cross\ncross" if step.text("use-cross") == "true" else "cargo"
     step.need("rust")
     return filled(step, f"{program}<toolchain? +> <command> <args:>")
 
 
-def _code_climate(step: ActionStep) -> str:
+def _convert_code_climate(step: ActionStep) -> str:
     step.ignore("coveragelocations prefix debug")
     step.say("only 'coverageCommand' runs, and nothing is uploaded; 'reports' shows coverage here")
     return filled(step, "<workingdirectory?cd >\n<coveragecommand:>")
 
 
 COMMAND_ACTIONS: Final[Mapping[str, ActionConverter]] = {
-    **{name: _command(*entry) for names, entry in _COMMANDS.items() for name in names.split()},
-    "actions-rs/cargo": _cargo,
-    "paambaati/codeclimate-action": _code_climate,
+    **{action: replacement.convert for replacement in _REPLACEMENTS for action in replacement.actions},
+    "actions-rs/cargo": _convert_cargo,
+    "paambaati/codeclimate-action": _convert_code_climate,
 }

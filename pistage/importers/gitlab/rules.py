@@ -1,14 +1,14 @@
 """Converts the variables of a GitLab CI job, and the conditions that use them: `rules`, `only` and `except`.
 
-Conditions are strings in Pistage's expression syntax, such as ".git.tag != ''". The strings "true" and "false" are the
-conditions that always and never hold. `both`, `either` and `negated` combine conditions with and, or and not.
-`literal` quotes a string, and `atom` puts an expression in parentheses if necessary. `among(x, texts)` is the condition
-that `x` equals one of `texts`. `escaped` protects text from being read as a template. "Merge" means a merge request.
+Conditions are strings in Pistage's expression syntax. For example, `if: $CI_COMMIT_TAG` becomes ".git.tag != ''". The
+strings "true" and "false" always and never hold. `both`, `either` and `negated` combine conditions, `literal` quotes a
+string, and `atom` puts an expression in parentheses if necessary.
+
+In GitLab, the first matching rule wins. Pistage has no such order, so the rules `[{if: A, when: never}, {if: B}]`
+become the single condition "not A and B".
 
 `conversion.spend` charges a rough estimate of the work to the import's budget, so that a file cannot expand without
-limit. `conversion.change` tells the user about a difference in behavior. Its first argument is the YAML node that the
-remark points to, or `as_mapping(None)` for a remark without a position. `conversion.read` returns another file of the
-repository, or None if there is none.
+limit. `conversion.change` tells the user about a difference in behavior.
 """
 
 from __future__ import annotations
@@ -18,12 +18,10 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from pistage.core.definition.templates.pattern import InputPattern, PatternError
-from pistage.core.plans.compat import EVENTS
 from pistage.core.values.nodes import MapNode, Node, shortened
 from pistage.importers.conversion import (
     Conversion,
     NotConvertedError,
-    among,
     as_boolean,
     as_items,
     as_mapping,
@@ -36,62 +34,20 @@ from pistage.importers.conversion import (
     literal,
     negated,
 )
+from pistage.importers.gitlab.condition_syntax import ConditionSyntaxError, convert_condition
+from pistage.importers.gitlab.plain_patterns import as_comparisons
+from pistage.importers.gitlab.predefined import (
+    IS_MERGE_REQUEST,
+    KEYWORD_CONDITIONS,
+    PREDEFINED_VARIABLES,
+    SOURCE_CONDITIONS,
+    UNSUPPORTED_KEYWORDS,
+)
 from pistage.value import Frozen, field, replace
 
-_IS_MERGE: Final = ".git.event == 'pull_request'"
-#: The condition for each value of `$CI_PIPELINE_SOURCE`. `EVENTS` maps each Pistage event to its names at GitHub and
-#: GitLab. The condition for a source holds for all the events that GitLab calls by that name.
-_SOURCES: Final = {
-    source: among(".git.event", [event for event, (_, gitlab_name) in EVENTS.items() if gitlab_name == source])
-    for _github_name, source in EVENTS.values()
-}
-#: `_OF_MERGE.format("X")` is the expression "X if .git.event == 'pull_request' else ''".
-_OF_MERGE: Final = f"{{}} if {_IS_MERGE} else ''"
-_REF_NAME: Final = f".git.pull_request.branch if {_IS_MERGE} else .git.branch ~ .git.tag"
-#: The template expression for each predefined GitLab variable. It is empty where GitLab leaves the variable unset.
-_PREDEFINED: Final = {
-    "CI_COMMIT_BRANCH": ".git.branch",
-    "CI_COMMIT_TAG": ".git.tag",
-    "CI_COMMIT_REF_NAME": _REF_NAME,
-    "CI_COMMIT_SHA": ".git.commit",
-    "CI_COMMIT_MESSAGE": ".git.message",
-    "CI_COMMIT_TITLE": '.git.message | split("\\n") | first',
-    "CI_DEFAULT_BRANCH": ".git.default_branch",
-    "CI_PROJECT_PATH": ".git.repository",
-    "CI_PROJECT_NAME": ".git.repository | split('/') | last",
-    "CI_PIPELINE_TRIGGERED": "''",
-    "GITLAB_USER_LOGIN": ".git.sender",
-    "CI_OPEN_MERGE_REQUESTS": ".git.pull_request.branch",
-    "CI_MERGE_REQUEST_ID": _OF_MERGE.format(".git.pull_request.number"),
-    "CI_MERGE_REQUEST_IID": _OF_MERGE.format(".git.pull_request.number"),
-    "CI_MERGE_REQUEST_TITLE": _OF_MERGE.format(".git.pull_request.title"),
-    "CI_MERGE_REQUEST_DRAFT": _OF_MERGE.format("(.git.pull_request.is_draft | string)"),
-    "CI_MERGE_REQUEST_LABELS": _OF_MERGE.format("(.git.pull_request.labels | join(','))"),
-    "CI_MERGE_REQUEST_DIFF_BASE_SHA": _OF_MERGE.format(".git.pull_request.base_commit"),
-    "CI_MERGE_REQUEST_SOURCE_BRANCH_NAME": _OF_MERGE.format(".git.pull_request.branch"),
-    "CI_MERGE_REQUEST_TARGET_BRANCH_NAME": _OF_MERGE.format(".git.pull_request.base"),
-}
-#: The condition for each keyword of `only` and `except` that Pistage has an equivalent for.
-_KEYWORD_CONDITIONS: Final = {
-    "branches": ".git.branch != ''",
-    "tags": ".git.tag != ''",
-    "merge_requests": _IS_MERGE,
-    "pushes": _SOURCES["push"],
-    "schedules": _SOURCES["schedule"],
-    "web": _SOURCES["web"],
-}
-_UNSUPPORTED_KEYWORDS: Final = frozenset({"api", "chat", "external", "external_pull_requests", "pipelines", "triggers"})
 #: `$$`, which is an escaped dollar sign, `${NAME}` or `$NAME`.
 _REFERENCE: Final = re.compile(r"\$(?:(\$)|\{(\w+)\}|([A-Za-z_]\w*))", re.ASCII)
-#: A token of `rules:if`: a variable, a string, a regular expression, `null`, an operator or any other character.
-_TOKEN: Final = re.compile(r"""\$\w+|"[^"]*"|'[^']*'|/(?:\\.|[^/\\])*/i?|null|&&|\|\||[=!][=~]|\S""")
-#: Matches the source of a regular expression that has no operators, only plain characters and escaped punctuation.
-_PLAIN: Final = re.compile(r"(?:\\[^\w\s]|[\w /:@#,-])*")
 _EXPANSION_DEPTH_MAX: Final = 20
-_CONDITION_CHARS_MAX: Final = 2_000
-_CONDITION_TOKENS_MAX: Final = 150
-_CONDITION_PARENTHESES_MAX: Final = 30
-_END_OF_TOKENS: Final = ""
 
 
 class JobVariables(Frozen):
@@ -178,6 +134,16 @@ class JobVariables(Frozen):
                 template += f"{{{{ {self._expression(name)} }}}}"
         return template.removeprefix("/workspace/")
 
+    def condition(self, source: str) -> str:
+        """Convert a GitLab `rules:if` expression to a Pistage condition."""
+        return convert_condition(source, lone_operand=self._not_empty, comparison=self._compare)
+
+    def never(self, source: str) -> str:
+        """Report a pipeline source that has no equivalent, and return the condition that is never true."""
+        message = f"no run has the source '{shortened(source)}': to start its jobs by hand, test .git.event == 'manual'"
+        self.conversion.change(as_mapping(None), message)
+        return "false"
+
     def _has_fixed_value(self, name: str) -> bool:
         """Return whether the file defines a variable, and neither the matrix nor the run overrides it."""
         return name in self.written and name not in (*self.matrix, *self.given)
@@ -188,64 +154,14 @@ class JobVariables(Frozen):
             return f".matrix.{name}"
         if name in self.given:
             return atom(self.given[name])
-        if name not in _PREDEFINED:
+        if name not in PREDEFINED_VARIABLES:
             raise NotConvertedError(
                 f"${shortened(name)} has no value here: write the value literally, or make it an input"
             )
         if name.startswith("CI_PROJECT_"):
             message = f"${name} comes from the repository's name in Pistage, and is empty in a local run"
             self.conversion.change(as_mapping(None), message)
-        return _PREDEFINED[name]
-
-    def condition(self, source: str) -> str:
-        """Convert a GitLab `rules:if` expression to a Pistage condition.
-
-        The parser's methods pop from `tokens`, a stack with the next token last. They raise `IndexError` for a syntax
-        error, as popping from an empty stack does.
-        """
-        tokens = [_END_OF_TOKENS, *reversed(_TOKEN.findall(source[:_CONDITION_CHARS_MAX]))]
-        if (
-            len(tokens) > _CONDITION_TOKENS_MAX
-            or len(source) > _CONDITION_CHARS_MAX
-            or source.count("(") > _CONDITION_PARENTHESES_MAX
-        ):
-            raise NotConvertedError("the condition is too long")
-        try:
-            condition = self._parse_condition(tokens)
-            if tokens != [_END_OF_TOKENS]:
-                raise IndexError
-        except IndexError:
-            raise NotConvertedError(f"the condition {shortened(source)} cannot be read") from None
-        return condition
-
-    def never(self, source: str) -> str:
-        """Report a pipeline source that has no equivalent, and return the condition that is never true."""
-        message = f"no run has the source '{shortened(source)}': to start its jobs by hand, test .git.event == 'manual'"
-        self.conversion.change(as_mapping(None), message)
-        return "false"
-
-    def _parse_condition(self, tokens: list[str]) -> str:
-        """Parse tests joined by `&&` and `||`. For `a && b || c`, the alternatives are [[a, b], [c]]."""
-        alternatives = [[self._parse_test(tokens)]]
-        while tokens[-1] in {"&&", "||"}:
-            if tokens.pop() == "||":
-                alternatives.append([])
-            alternatives[-1].append(self._parse_test(tokens))
-        return either(map(both, alternatives))
-
-    def _parse_test(self, tokens: list[str]) -> str:
-        """Parse an expression in parentheses, a lone operand, or a comparison."""
-        left = tokens.pop()
-        if left == "(":
-            inner = self._parse_condition(tokens)
-            if tokens.pop() != ")":
-                raise IndexError
-            return inner
-        if tokens[-1] not in {"==", "!=", "=~", "!~"}:
-            return self._not_empty(left)
-        operator = tokens.pop()
-        right = tokens.pop()
-        return self._compare(left, operator, right)
+        return PREDEFINED_VARIABLES[name]
 
     def _not_empty(self, token: str) -> str:
         """Convert a lone operand, as in `if: $NAME`, which holds if its value is not empty."""
@@ -275,7 +191,7 @@ class JobVariables(Frozen):
         """Convert `left == right`, where both are GitLab tokens. If only one is a variable, it must be `left`."""
         if left == "$CI_PIPELINE_SOURCE" and right[:1] in "'\"":
             source = right[1:-1]  # without the quotes
-            return _SOURCES.get(source) or self.never(source)
+            return SOURCE_CONDITIONS.get(source) or self.never(source)
         left_value = self._operand(left)
         right_value = self._operand(right)
         if _is_literal(left_value) and _is_literal(right_value):
@@ -302,7 +218,7 @@ class JobVariables(Frozen):
         if is_quoted:
             return literal(token[1:-1])
         if not re.fullmatch(r"\$\w+", token):
-            raise IndexError
+            raise ConditionSyntaxError
         name = token[1:]
         if self._has_fixed_value(name):
             if "$" in self.written[name]:
@@ -369,16 +285,16 @@ def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule
     for item in as_items(node):
         rule = as_mapping(item, "if", "when", "allow_failure", "changes", "exists", "variables")
         condition = variables.condition(as_text(rule.get("if"))) if rule.get("if") else "true"
-        if condition == "false" or not _exists(rule.get("exists"), variables):
+        if condition == "false" or not _any_file_exists(rule.get("exists"), variables):
             continue
         outcome = JobRule(
             when=as_text(rule.get("when")) or usual,
             allow_failure=as_text(rule.get("allow_failure")),
             variables=tuple(variables_in(rule.get("variables")).items()),
         )
-        paths = _changes(rule.get("changes"), variables)
-        competing = [one for one in earlier if one.outcome != outcome]
-        earlier_chars = sum(len(one.condition) for one in earlier)  # this rule's condition may have to repeat them
+        paths = _patterns_of_changes(rule.get("changes"), variables)
+        competing = [other for other in earlier if other.outcome != outcome]
+        earlier_chars = sum(len(other.condition) for other in earlier)  # this rule's condition may have to repeat them
         variables.conversion.spend(earlier_chars // 20)
         if outcome.when != "never":
             reached = _condition_to_win(condition, competing)
@@ -387,7 +303,9 @@ def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule
         earlier.append(_EarlierRule(outcome, condition, paths))
         if condition == "true" and not paths:
             break  # this rule always matches, so no later rule is reached
-    return [_joined(outcome, ways) for outcome, ways in ways_by_outcome.items()] or [JobRule(condition="false")]
+    return [_rule_for_outcome(outcome, ways) for outcome, ways in ways_by_outcome.items()] or [
+        JobRule(condition="false")
+    ]
 
 
 def _condition_to_win(condition: str, competing: list[_EarlierRule]) -> str:
@@ -395,14 +313,14 @@ def _condition_to_win(condition: str, competing: list[_EarlierRule]) -> str:
 
     In GitLab, the first matching rule wins. So the rule's own `condition` must hold, and none of `competing` may match.
     """
-    if any(one.paths for one in competing):  # `changes` is not part of the condition, so it cannot be negated
+    if any(rule.paths for rule in competing):  # `changes` is not part of the condition, so it cannot be negated
         raise NotConvertedError("a rule applies only if files did not change: write 'changed' with '!' patterns")
-    reached = both([*(negated(one.condition) for one in competing), condition])
-    is_shadowed = any(one.condition == condition for one in competing)
+    reached = both([*(negated(rule.condition) for rule in competing), condition])
+    is_shadowed = any(rule.condition == condition for rule in competing)
     return "false" if is_shadowed else reached
 
 
-def _joined(outcome: JobRule, ways: list[_Way]) -> JobRule:
+def _rule_for_outcome(outcome: JobRule, ways: list[_Way]) -> JobRule:
     """Combine the ways to the same outcome into one rule.
 
     A rule has only one list of paths, so all conditions that come with paths must come with the same ones.
@@ -422,7 +340,7 @@ def _joined(outcome: JobRule, ways: list[_Way]) -> JobRule:
     return replace(outcome, condition=any_way, paths=tuple(files), unless=any_way_without_paths)
 
 
-def _exists(node: Node | None, variables: JobVariables) -> bool:
+def _any_file_exists(node: Node | None, variables: JobVariables) -> bool:
     """Evaluate a rule's `exists` now: return whether one of its files exists. Return True if the key is absent."""
     if node is None:
         return True
@@ -445,10 +363,10 @@ def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -
     """
     only = job.get("only")
     is_left_to_workflow = only is None and has_workflow
-    default_refs = [] if is_left_to_workflow else [negated(_IS_MERGE)]
+    default_refs = [] if is_left_to_workflow else [negated(IS_MERGE_REQUEST)]
     required = _conditions_in(only, ("refs", "variables", "changes"), variables, if_no_refs=default_refs)
     excluded = _conditions_in(job.get("except"), ("refs", "variables"), variables, if_no_refs=[])
-    paths = _changes(only.get("changes") if isinstance(only, MapNode) else None, variables)
+    paths = _patterns_of_changes(only.get("changes") if isinstance(only, MapNode) else None, variables)
     return JobRule(condition=both([*required, negated(either(excluded))]), paths=paths)
 
 
@@ -462,29 +380,29 @@ def _conditions_in(
     mapping = as_mapping(node, *known_keys) if isinstance(node, MapNode) else None
     refs = as_texts(mapping.get("refs") if mapping else node)
     tests = as_texts(mapping and mapping.get("variables"))
-    conditions = [either(_ref(name, variables) for name in refs)] if refs else list(if_no_refs)
+    conditions = [either(_condition_of_ref(name, variables) for name in refs)] if refs else list(if_no_refs)
     if tests:
         conditions.append(either(map(variables.condition, tests)))
     return conditions
 
 
-def _ref(text: str, variables: JobVariables) -> str:
+def _condition_of_ref(text: str, variables: JobVariables) -> str:
     """Convert an item of `only` or `except`: a keyword, a ref or a /pattern/, optionally followed by `@PROJECT`."""
     name, _, project = text.partition("@")
-    if name in _UNSUPPORTED_KEYWORDS:
+    if name in UNSUPPORTED_KEYWORDS:
         return variables.never(name)
     if name.startswith("/"):
         test = matching(".git.branch ~ .git.tag", name)
         # A merge request has neither branch nor tag, and a regular expression could match that empty string.
         # The plain comparisons that `matching` may return instead never match it.
         if "matches(" in test:
-            test = both([negated(_IS_MERGE), test])
+            test = both([negated(IS_MERGE_REQUEST), test])
     else:
-        test = _KEYWORD_CONDITIONS.get(name) or f"{literal(name)} in [.git.branch, .git.tag]"
+        test = KEYWORD_CONDITIONS.get(name) or f"{literal(name)} in [.git.branch, .git.tag]"
     return both([test, variables.condition(f'$CI_PROJECT_PATH == "{project}"') if project else "true"])
 
 
-def _changes(node: Node | None, variables: JobVariables) -> tuple[str, ...]:
+def _patterns_of_changes(node: Node | None, variables: JobVariables) -> tuple[str, ...]:
     """Return the patterns of `changes`, with their variables and braces expanded."""
     waiting = as_texts(as_mapping(node, "paths").get("paths") if isinstance(node, MapNode) else node)
     paths = []
@@ -541,7 +459,7 @@ def matching(expression: str, pattern: str) -> str:
         raise NotConvertedError(f"{shortened(pattern)} is not a regular expression: write the condition with 'matches'")
     source = found[1]
     ignores_case = bool(found[2])
-    comparisons = _as_comparisons(expression, source, ignores_case=ignores_case)
+    comparisons = as_comparisons(expression, source, ignores_case=ignores_case)
     if comparisons is not None:
         return comparisons
     try:
@@ -551,38 +469,127 @@ def matching(expression: str, pattern: str) -> str:
     return f"{atom(expression)} | matches({literal(whole.text)})"
 
 
-def _as_comparisons(expression: str, source: str, *, ignores_case: bool) -> str | None:
-    """Express a match of the regular expression `source` with string comparisons. Return None if that is impossible."""
-    subject = atom(expression)
-    if ignores_case:  # lowercase both sides, but not escapes such as \S
-        source = re.sub(r"(?<!\\)[A-Z]", lambda one: one[0].lower(), source)
-        subject = f"({subject} | lower)"
-    comparisons = []
-    for alternative in _alternatives_of(source):
-        at_start = alternative.startswith("^") and not alternative.startswith("^.*")
-        at_end = alternative.endswith("$") and not alternative.endswith(".*$")
-        text = alternative.removeprefix("^").removeprefix(".*").removesuffix("$").removesuffix(".*")
-        if not text or not _PLAIN.fullmatch(text):
-            return None
-        unescaped = re.sub(r"\\(.)", r"\1", text)
-        comparisons.append(_comparison(subject, literal(unescaped), at_start=at_start, at_end=at_end))
-    return either(comparisons)
+class _EarlierRule(NamedTuple):
+    """An item of a `rules` list that has already been converted."""
+
+    outcome: JobRule  # has only the settings: `when`, `allow_failure` and `variables`
+    condition: str
+    paths: tuple[str, ...]
 
 
-def _alternatives_of(source: str) -> list[str]:
-    """Split a regular expression at `|`. Anchors around a single group go to each part: `^(a|b)$` is `^a$`, `^b$`."""
-    group = re.fullmatch(r"(\^?)\((?:\?:)?([^()]*)\)(\$?)", source)
-    if group is None:
-        return source.split("|")
-    start_anchor, body, end_anchor = group.groups()
-    return [f"{start_anchor}{one}{end_anchor}" for one in body.split("|")]
+class _Way(NamedTuple):
+    """One way to reach an outcome: `condition` holds and, if there are `paths`, a file that matches one has changed."""
+
+    condition: str
+    paths: tuple[str, ...]
 
 
-def _comparison(subject: str, text: str, *, at_start: bool, at_end: bool) -> str:
-    if at_start and at_end:
-        return f"{subject} == {text}"
-    if at_start:
-        return f"{subject} | starts_with({text})"
-    if at_end:
-        return f"{subject} | ends_with({text})"
-    return f"{text} in {subject}"
+def _condition_to_win(condition: str, competing: list[_EarlierRule]) -> str:
+    """Return the condition under which a rule applies, given the earlier rules with another outcome.
+
+    In GitLab, the first matching rule wins. So the rule's own `condition` must hold, and none of `competing` may match.
+    """
+    if any(rule.paths for rule in competing):  # `changes` is not part of the condition, so it cannot be negated
+        raise NotConvertedError("a rule applies only if files did not change: write 'changed' with '!' patterns")
+    reached = both([*(negated(rule.condition) for rule in competing), condition])
+    is_shadowed = any(rule.condition == condition for rule in competing)
+    return "false" if is_shadowed else reached
+
+
+def _rule_for_outcome(outcome: JobRule, ways: list[_Way]) -> JobRule:
+    """Combine the ways to the same outcome into one rule.
+
+    A rule has only one list of paths, so all conditions that come with paths must come with the same ones.
+    """
+    by_condition: dict[str, set[str]] = {}
+    for condition, paths in ways:
+        if paths:
+            by_condition.setdefault(condition, set()).update(paths)
+    distinct_paths = {frozenset(group) for group in by_condition.values()}
+    if len(distinct_paths) > 1:
+        raise NotConvertedError("its rules differ in both 'if' and 'changes': write a task for each")
+    any_way = either(way.condition for way in ways)
+    any_way_without_paths = either(way.condition for way in ways if not way.paths)
+    files: dict[str, None] = {}  # an ordered set
+    if any_way_without_paths != any_way:  # otherwise it does not matter which files have changed
+        files = dict.fromkeys(path for way in ways for path in way.paths)
+    return replace(outcome, condition=any_way, paths=tuple(files), unless=any_way_without_paths)
+
+
+def _any_file_exists(node: Node | None, variables: JobVariables) -> bool:
+    """Evaluate a rule's `exists` now: return whether one of its files exists. Return True if the key is absent."""
+    if node is None:
+        return True
+    paths = as_texts(as_mapping(node, "paths").get("paths") if isinstance(node, MapNode) else node)
+    if any(re.search(r"[*?[{$]|/$", path) for path in paths):
+        raise NotConvertedError("'exists' has a pattern or a directory: remove the rule, or test it in the script")
+    is_found = any(variables.conversion.read(path) is not None for path in paths)
+    message = (
+        f"'exists' of {shortened(', '.join(paths))} was evaluated once, by the import: it is {str(is_found).lower()}"
+    )
+    variables.conversion.change(node, message)
+    return is_found
+
+
+def _conditions_in(
+    node: Node | None, known_keys: tuple[str, ...], variables: JobVariables, *, if_no_refs: list[str]
+) -> list[str]:
+    """Convert the value of `only` or `except` to one condition for its refs, and one for its `variables`, if any.
+
+    The value is a list of refs or a mapping. If it has no refs, the conditions `if_no_refs` take their place.
+    """
+    mapping = as_mapping(node, *known_keys) if isinstance(node, MapNode) else None
+    refs = as_texts(mapping.get("refs") if mapping else node)
+    tests = as_texts(mapping and mapping.get("variables"))
+    conditions = [either(_condition_of_ref(name, variables) for name in refs)] if refs else list(if_no_refs)
+    if tests:
+        conditions.append(either(map(variables.condition, tests)))
+    return conditions
+
+
+def _condition_of_ref(text: str, variables: JobVariables) -> str:
+    """Convert an item of `only` or `except`: a keyword, a ref or a /pattern/, optionally followed by `@PROJECT`."""
+    name, _, project = text.partition("@")
+    if name in UNSUPPORTED_KEYWORDS:
+        return variables.never(name)
+    if name.startswith("/"):
+        test = matching(".git.branch ~ .git.tag", name)
+        # A merge request has neither branch nor tag, and a regular expression could match that empty string.
+        # The plain comparisons that `matching` may return instead never match it.
+        if "matches(" in test:
+            test = both([negated(IS_MERGE_REQUEST), test])
+    else:
+        test = KEYWORD_CONDITIONS.get(name) or f"{literal(name)} in [.git.branch, .git.tag]"
+    return both([test, variables.condition(f'$CI_PROJECT_PATH == "{project}"') if project else "true"])
+
+
+def _patterns_of_changes(node: Node | None, variables: JobVariables) -> tuple[str, ...]:
+    """Return the patterns of `changes`, with their variables and braces expanded."""
+    waiting = as_texts(as_mapping(node, "paths").get("paths") if isinstance(node, MapNode) else node)
+    paths = []
+    while waiting:
+        path = variables.constant(waiting.pop(0))
+        if path is None or path.startswith(("!", "/", "./")):
+            raise NotConvertedError("'changes' has a variable, or a pattern that matches nothing: write 'changed'")
+        variables.conversion.spend(100)
+        found = re.search(r"\{([^{}]*)\}", path)
+        if found:  # `*.{js,ts}` becomes `*.js` and `*.ts`, which are processed next
+            expanded = [path[: found.start()] + choice + path[found.end() :] for choice in found[1].split(",")]
+            waiting[:0] = expanded  # insert at the front
+        else:
+            # In GitLab, `**` spans directories only as a whole name before a slash. Elsewhere it means `*`, so
+            # `a/**/b` is kept, but `a/**` becomes `a/*` and `a**/b` becomes `a*/b`.
+            paths.append(re.sub(r"(?<=[^/])\*\*+|\*\*+(?![/*])", "*", path))
+    return tuple(paths)
+
+
+def _may_be_directory(path: str, conversion: Conversion) -> bool:
+    """Return whether a pattern is not recursive, has no file extension, and names no existing file."""
+    if "**" in path or re.search(r"[^/]\.[^/]+$", path):
+        return False
+    return conversion.read(path) is None
+
+
+def _is_literal(expression: str) -> bool:
+    """Return whether a Pistage expression starts with a quote, as a string literal does."""
+    return expression[0] in "'\""

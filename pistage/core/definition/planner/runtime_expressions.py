@@ -1,19 +1,19 @@
-"""Evaluation of a task's runtime expressions and matrix jobs, once all of its dependencies have finished.
+"""Evaluates a task's runtime expressions and expands its matrix, once all of its dependencies have finished.
 
-`task.late` lists the runtime expressions as `LateValue`s. The field `at` of each is the id of the step or container
-that it belongs to, or "" for the whole task. Its `text.template` is the expression as written. What its `name` means
-depends on its `kind`: the name of a variable, a matrix list or an agent label, or else a path pattern. For example,
-`env: {V: "{{ .needs.build.outputs.version }}"}` gives the kind ENV, a step's id as `at`, and the name "V".
+A *runtime expression* is a template that the planner could not evaluate, usually because it reads another task's
+outputs. `task.late` lists them as `LateValue`s. For example, `env: {V: "{{ .needs.build.outputs.version }}"}` gives one
+with the `kind` ENV and the `name` "V". Its `at` is the id of its step or container, or "" for the whole task.
 
-`needed` holds the task's finished dependencies. A leg is a matrix job. A "call" is a task that runs another pipeline,
-whose tasks are its "members". A call with a matrix runs that pipeline several times, and each repetition is an "item".
+For a task, or for each job (*leg*) of its matrix, the conditions are evaluated first. Then come the values, except
+those that only skipped steps would use.
 
-`Fuel` is a budget that limits the work of evaluating templates.
+A dependency may be a *call*, which is a task that runs another pipeline. That pipeline's tasks are its *members*. A
+call with a matrix runs the pipeline once for each *item*.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse
 from typing import Any
 
@@ -114,11 +114,11 @@ class ResolutionError(Exception):
 
 def resolve_task(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
     """Evaluate the runtime expressions of `task`. Raise ResolutionError if one of them fails."""
-    needs = {one.name: {**values_of_task(one), "exit_code": one.exit_code} for one in needed}
-    evaluation = RuntimeEvaluator({"needs": needs})
+    needs = {need.name: {**values_of_task(need), "exit_code": need.exit_code} for need in needed}
+    evaluator = _Evaluator(RuntimeEvaluator({"needs": needs}), needed)
     if task.matrix is not None:
-        return _with_legs(task, task.matrix, evaluation, needed)
-    return _resolved(task, evaluation, needed, matrix={})
+        return _resolve_matrix(task, task.matrix, evaluator)
+    return _resolve_job(task, evaluator, matrix_texts={})
 
 
 def values_of_task(needed: NeededTask) -> dict[str, Any]:
@@ -133,7 +133,7 @@ def values_of_task(needed: NeededTask) -> dict[str, Any]:
             "legs": [JobRecord(matrix=loads(item.call.values), **values_of_task(item)) for item in items if item.call],
         }
     if needed.call is not None:
-        return {"state": needed.state, "outputs": dict(_exported(needed, needed.call))}
+        return {"state": needed.state, "outputs": dict(_outputs_of_call(needed, needed.call))}
     if needed.legs is None:  # a single task
         runs = {"runs": awaited_runs_in(needed.awaited)} if needed.awaited else {}
         return {"state": needed.state, "outputs": with_defaults(needed.declared, needed.outputs), **runs}
@@ -146,12 +146,12 @@ def values_of_task(needed: NeededTask) -> dict[str, Any]:
     }
 
 
-def _exported(needed: NeededTask, call: Call) -> Iterator[tuple[str, Value]]:
+def _outputs_of_call(needed: NeededTask, call: Call) -> Iterator[tuple[str, Value]]:
     """Yield the name and value of each output that a called pipeline exports.
 
     Each comes from a task in that pipeline. If that task is a matrix, the value is the list of its jobs' values.
     """
-    members = {one.name: values_of_task(one) for one in needed.members}
+    members = {member.name: values_of_task(member) for member in needed.members}
     if not members:
         return
     for export, (task, name) in call.outputs.items():
@@ -162,17 +162,82 @@ def _exported(needed: NeededTask, call: Call) -> Iterator[tuple[str, Value]]:
             yield export, member["outputs"][name]
 
 
-def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> ResolvedTask:
-    """Expand a task's matrix into jobs, and evaluate each job's expressions. If all are skipped, so is the task."""
-    # A condition of the whole task that reads no matrix value is the same for all jobs, so it is decided first.
-    conditions = (one for one in task.late if one.kind is LateKind.WHEN and one.at == _WHOLE_TASK)
-    common_conditions = [one for one in conditions if not _reads_matrix(one)]
-    reason = _reasons_to_skip(common_conditions, known={}, evaluation=evaluation, needed=needed).get(_WHOLE_TASK)
-    if reason:
+class _Evaluator(Frozen, kw_only=False):
+    """Evaluates the runtime expressions of one task or matrix job. Its errors name the dependencies that failed."""
+
+    templates: RuntimeEvaluator
+    needed: Sequence[NeededTask]
+
+    def for_leg(self, leg: LegValues) -> _Evaluator:
+        """Return an evaluator with the job's values as `.matrix`. All jobs share one budget of work (`fuel`)."""
+        templates = replace(self.templates, values={**self.templates.values, "matrix": leg.values})
+        return _Evaluator(templates, self.needed)
+
+    def value_of(self, late: LateValue) -> Value:
+        """Evaluate an expression. Conditions and matrix lists keep their type, and all others become strings."""
+        try:
+            is_typed = late.kind in {LateKind.WHEN, LateKind.MATRIX}
+            return self.templates.value(late.text) if is_typed else self.templates.text(late.text)
+        except TemplateError as error:
+            others = (f"{task.name!r} ended {task.state}" for task in self.needed if task.state is not State.SUCCEEDED)
+            reason = "; ".join([f"{shortened(late.text.template)} cannot be evaluated: {error.message}", *others])
+            raise ResolutionError(reason[: limits.REASON_CHARS_MAX]) from None
+
+    def matrix_list_of(self, late: LateValue) -> Sequence[Value]:
+        value = self.value_of(late)
+        if isinstance(value, list) and is_valid_matrix_list(late.name, value):
+            return value
+        raise ResolutionError(
+            f"{shortened(late.text.template)} is not a list of single values or records, as a matrix requires"
+        )
+
+    def skip_reasons(self, expressions: Iterable[LateValue], known: Mapping[str, str]) -> dict[str, str]:
+        """Evaluate the `when` conditions among `expressions`, and add the reasons to skip to those that are `known`.
+
+        The keys are step ids, and `_WHOLE_TASK`. If a step has several false conditions, the first gives the reason.
+        """
+        reasons = dict(known)
+        for late in expressions:
+            is_already_skipped = late.at in reasons or _WHOLE_TASK in reasons
+            if late.kind is LateKind.WHEN and not is_already_skipped and not self._holds(late):
+                reasons[late.at] = f"its condition is false: {shortened(late.text.template.strip('{} '))}"
+        return reasons
+
+    def _holds(self, condition: LateValue) -> bool:
+        value = self.value_of(condition)
+        try:
+            return is_truthy(value)
+        except TemplateError as error:
+            raise ResolutionError(f"its condition cannot be evaluated: {error.message}") from None
+
+
+# --- a matrix ---
+
+
+def _resolve_matrix(task: Task, matrix: Matrix, evaluator: _Evaluator) -> ResolvedTask:
+    """Evaluate what all jobs of a matrix have in common, and then create the jobs."""
+    # A condition of the whole task that reads no matrix value is the same for all jobs.
+    conditions = (late for late in task.late if late.kind is LateKind.WHEN and late.at == _WHOLE_TASK)
+    common_conditions = [late for late in conditions if not _reads_matrix(late)]
+    if reason := evaluator.skip_reasons(common_conditions, known={}).get(_WHOLE_TASK):
         return ResolvedTask(skip_reason=reason)
-    lists, skipped = _lists_of(task, evaluation, needed)
-    if skipped is not None:
-        return ResolvedTask(skip_reason=f"its matrix needs an output of '{skipped}', which was skipped")
+    lists = {}
+    for late in task.late:
+        if late.kind is not LateKind.MATRIX:
+            continue
+        try:
+            lists[late.name] = evaluator.matrix_list_of(late)
+        except ResolutionError:
+            if (skipped := _skipped_task_read_by(late, evaluator.needed)) is None:
+                raise
+            return ResolvedTask(skip_reason=f"its matrix needs an output of '{skipped}', which was skipped")
+    return _expand_matrix(task, matrix, lists, evaluator)
+
+
+def _expand_matrix(
+    task: Task, matrix: Matrix, lists: Mapping[str, Sequence[Value]], evaluator: _Evaluator
+) -> ResolvedTask:
+    """Create the jobs of a matrix, given its evaluated `lists`. If all jobs are skipped, so is the task."""
     legs, count = legs_of(matrix, lists)
     if count > limits.LEGS_MAX:
         raise ResolutionError(f"its matrix has {count} jobs; the limit is {limits.LEGS_MAX}")
@@ -182,99 +247,75 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
         legs = [leg for leg in legs if leg.label in matrix.only]
     if not legs:
         return ResolvedTask(skip_reason="its matrix has no legs")
-    resolved_legs = _resolved_legs(task, legs, evaluation, needed)
+    resolved_legs = _resolve_legs(task, legs, evaluator)
     reasons = [leg.task.skip_reason for leg in resolved_legs]
-    if all(reason is not None for reason in reasons):  # every job is skipped
+    if all(reason is not None for reason in reasons):
         return ResolvedTask(skip_reason=reasons[0])
     notes_on_duplicates = tuple(merged_items(matrix, lists))  # they tell users that equal list items became one job
     return ResolvedTask(legs=tuple(resolved_legs), notes=notes_on_duplicates)
 
 
-def _resolved_legs(
-    task: Task, legs: Sequence[LegValues], evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]
-) -> list[ResolvedLeg]:
-    """Evaluate the expressions of each matrix job, with that job's values as `.matrix`.
+def _resolve_legs(task: Task, legs: Sequence[LegValues], evaluator: _Evaluator) -> list[ResolvedLeg]:
+    """Evaluate the expressions of each matrix job.
 
-    The jobs may have different plans, which are the task's "variants". Before the run, one was made for each
+    The jobs may have different plans, which are the task's *variants*. Before the run, one was made for each
     combination of the values that are written in the file. An output can cause items of the matrix's `include` to merge
     into a combination that was not foreseen. That job has no variant, and fails the task.
-
-    A task's key `paths` can skip single jobs. For example, `unchanged_jobs.paths` is `services/{{ .matrix.name }}`, and
-    `unchanged_jobs.patterns` has `services/api` because nothing there has changed since the matrix last passed, in the
-    run `passed_in`. The job with the name `api` is then skipped.
     """
-    made = []
+    resolved_legs = []
     size = 0
-    unchanged = set(task.unchanged_jobs.patterns if task.unchanged_jobs else ())
+    unchanged_patterns = set(task.unchanged_jobs.patterns if task.unchanged_jobs else ())
     variant_of = variant_finder(task)
     for leg in legs:
         variant = variant_of(leg.values)
         if variant is None and task.variants:
             raise ResolutionError(f"the job {leg.label!r} merges items of 'include' by an output: write them as one")
         job = task_of_job(task, variant)
-        texts = texts_of(leg.values)
-        job_evaluation = replace(evaluation, values={**evaluation.values, "matrix": leg.values})
-        resolved_leg = _resolved_job(job, job_evaluation, needed, texts)
-        if task.unchanged_jobs is not None and resolved_leg.skip_reason is None:
-            # Insert the job's values into `paths`, and skip the job if the planner found those paths unchanged.
-            patterns = tuple(_for_job(one, texts) for one in task.unchanged_jobs.paths)
-            if patterns in unchanged:
-                skip_reason = NameFilter(patterns).unchanged_since(task.unchanged_jobs.passed_in)
-                resolved_leg = ResolvedTask(skip_reason=skip_reason)
-        size += sum(len(value) for value in resolved_leg.values)
+        matrix_texts = texts_of(leg.values)
+        if job.skip_reason:
+            resolved = ResolvedTask(skip_reason=job.skip_reason)
+        else:
+            resolved = _resolve_job(job, evaluator.for_leg(leg), matrix_texts)
+        if resolved.skip_reason is None:
+            resolved = _skip_if_unchanged(resolved, task, matrix_texts, unchanged_patterns)
+        size += sum(len(value) for value in resolved.values)
         if size > limits.LATE_VALUES_BYTES_MAX:
             raise ResolutionError(f"the values from other tasks have more than {size} characters in all matrix jobs")
-        text = json_of(leg.values, evaluation.fuel)
-        made.append(
-            ResolvedLeg(label=leg.label, matrix=text, task=resolved_leg, may_fail=leg.may_fail, variant=variant)
+        matrix_json = json_of(leg.values, evaluator.templates.fuel)
+        resolved_legs.append(
+            ResolvedLeg(label=leg.label, matrix=matrix_json, task=resolved, may_fail=leg.may_fail, variant=variant)
         )
-    return made
+    return resolved_legs
 
 
-def _resolved_job(
-    job: Task, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask], matrix: Mapping[str, str]
+def _skip_if_unchanged(
+    job: ResolvedTask, task: Task, matrix_texts: Mapping[str, str], unchanged_patterns: Container[tuple[str, ...]]
 ) -> ResolvedTask:
-    """Evaluate the expressions of a matrix job, unless the plan already skips it."""
-    if job.skip_reason:
-        return ResolvedTask(skip_reason=job.skip_reason)
-    return _resolved(job, evaluation, needed, matrix)
+    """Skip a matrix job if the planner found no change in its `paths` since the matrix last passed.
+
+    For example, with `paths: services/{{ .matrix.name }}`, the job `api` is skipped if `services/api` is unchanged.
+    """
+    if task.unchanged_jobs is None:
+        return job
+    patterns = tuple(_pattern_with_matrix_values(path, matrix_texts) for path in task.unchanged_jobs.paths)
+    if patterns not in unchanged_patterns:
+        return job
+    return ResolvedTask(skip_reason=NameFilter(patterns).unchanged_since(task.unchanged_jobs.passed_in))
 
 
-def _lists_of(
-    task: Task, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]
-) -> tuple[dict[str, Sequence[Value]], str | None]:
-    """Evaluate the lists of a matrix. Also return the name of a task if a list is missing because it was skipped."""
-    lists = {}
-    for one in task.late:
-        if one.kind is not LateKind.MATRIX:
-            continue
-        try:
-            lists[one.name] = _list(one, evaluation, needed)
-        except ResolutionError:
-            if (skipped := _skipped_source(one, needed)) is None:
-                raise
-            return lists, skipped
-    return lists, None
+def _reads_matrix(late: LateValue) -> bool:
+    return any(path[0] == MATRIX for path in paths_read_by(late.text))
 
 
-def _list(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> Sequence[Value]:
-    value = _evaluated(one, evaluation, needed)
-    if isinstance(value, list) and is_valid_matrix_list(one.name, value):
-        return value
-    raise ResolutionError(
-        f"{shortened(one.text.template)} is not a list of single values or records, as a matrix requires"
-    )
-
-
-def _skipped_source(one: LateValue, needed: Sequence[NeededTask]) -> str | None:
-    """Return the name of a skipped task that explains why the template `one` could not be evaluated, or None.
+def _skipped_task_read_by(late: LateValue, needed: Sequence[NeededTask]) -> str | None:
+    """Return the name of a skipped task that explains why the template `late` could not be evaluated, or None.
 
     The template must read from that task. If it also reads from a task that did not succeed for another reason, such as
     a failure, the skip is not accepted as the explanation.
     """
     tasks = {task.name: task for task in needed}
     sources = []
-    for path in paths_read_by(one.text):  # such as ("needs", "build", "outputs", "x"), or only the start of that
+    for path in paths_read_by(late.text):  # such as ("needs", "build", "outputs", "x"), or only the start of that
         if path[0] != NEEDS or len(path) < 2:
             continue
         task_name = path[1]
@@ -295,69 +336,55 @@ def _source_of(task: NeededTask, output: str) -> NeededTask:
     return task if member is None else _source_of(member, member_output)
 
 
-def _reads_matrix(one: LateValue) -> bool:
-    return any(path[0] == MATRIX for path in paths_read_by(one.text))
+# --- one task or matrix job ---
 
 
-def _reasons_to_skip(
-    late: Iterable[LateValue], known: Mapping[str, str], evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]
-) -> dict[str, str]:
-    """Evaluate the `when` conditions that had to wait for the run, and return why each step is skipped.
-
-    The result is keyed by step id, and `_WHOLE_TASK` for the task. The result includes the reasons in
-    `known`. If a step has several false conditions, the first one provides the reason.
-    """
-    reasons = dict(known)
-    for one in late:
-        is_already_skipped = one.at in reasons or _WHOLE_TASK in reasons
-        if one.kind is not LateKind.WHEN or is_already_skipped:
-            continue
-        if not _holds(_evaluated(one, evaluation, needed)):
-            reasons[one.at] = f"its condition is false: {shortened(one.text.template.strip('{} '))}"
-    return reasons
-
-
-def _resolved(
-    task: Task, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask], matrix: Mapping[str, str]
-) -> ResolvedTask:
-    """Evaluate the templates that a task deferred until the run, such as those that read other tasks' outputs.
-
-    Conditions are evaluated first, so that values needed only by skipped steps are never evaluated. For a matrix job,
-    `matrix` holds its values as text.
-    """
+def _resolve_job(task: Task, evaluator: _Evaluator, matrix_texts: Mapping[str, str]) -> ResolvedTask:
+    """Decide which steps run, and evaluate their values. `matrix_texts` has a matrix job's values as strings."""
     skipped_by_plan = {step.id: step.skip_reason for step in task.steps() if step.skip_reason is not None}
-    skipped = _reasons_to_skip(task.late, skipped_by_plan, evaluation, needed)
-    if _WHOLE_TASK in skipped:
-        return ResolvedTask(skip_reason=skipped[_WHOLE_TASK])
-    running = [step for step in task.steps() if step.id not in skipped]
-    first = next(task.steps(), None)
+    skip_reasons = evaluator.skip_reasons(task.late, known=skipped_by_plan)
+    if _WHOLE_TASK in skip_reasons:
+        return ResolvedTask(skip_reason=skip_reasons[_WHOLE_TASK])
+    running_steps = [step for step in task.steps() if step.id not in skip_reasons]
+    first_step = next(task.steps(), None)
     # A task whose steps are all skipped still transfers its files, in the container of its first step. If the image of
     # that container is unknown, the whole task is skipped instead.
-    only_transfers_files = not running and task.has_files
-    if only_transfers_files and first is not None and not _has_planned_image(task, first):
-        return ResolvedTask(skip_reason=skipped[first.id])
-    used_containers = {step.context for step in running}
-    are_shared_parameters_read = any(step.shares_parameters for step in running)
+    only_transfers_files = not running_steps and task.has_files
+    if only_transfers_files and first_step is not None and not _has_planned_image(task, first_step):
+        return ResolvedTask(skip_reason=skip_reasons[first_step.id])
+    return _resolve_values(task, evaluator, matrix_texts, running_steps, skip_reasons)
+
+
+def _resolve_values(
+    task: Task,
+    evaluator: _Evaluator,
+    matrix_texts: Mapping[str, str],
+    running_steps: Sequence[Step],
+    skip_reasons: Mapping[str, str],
+) -> ResolvedTask:
+    """Compute one string for each entry of `task.late`. Expressions that no running step uses are not evaluated."""
+    used_containers = {step.context for step in running_steps}
+    are_shared_parameters_read = any(step.shares_parameters for step in running_steps)
     values: list[str] = []
     constraints: list[Constraint] = []
-    for one in task.late:
-        is_unread_parameter = _is_shared_parameter(one) and not are_shared_parameters_read
-        if one.kind is LateKind.WHEN:
-            values.append(skipped.get(one.at, ""))  # a condition's value is the reason to skip, or "" if there is none
-        elif one.kind is LateKind.CHECKOUT_PATTERN:
-            values.append(_for_job(one.name, matrix))
-        elif one.kind is LateKind.IMAGE and one.at not in used_containers and not is_service_step(one.at):
+    for late in task.late:
+        is_unread_parameter = _is_shared_parameter(late) and not are_shared_parameters_read
+        if late.kind is LateKind.WHEN:
+            values.append(skip_reasons.get(late.at, ""))  # a condition's value is the reason to skip, or ""
+        elif late.kind is LateKind.CHECKOUT_PATTERN:  # its `name` is the pattern
+            values.append(_pattern_with_matrix_values(late.name, matrix_texts))
+        elif late.kind is LateKind.IMAGE and late.at not in used_containers and not is_service_step(late.at):
             # No step will run in this container, so its image gets a placeholder, which agents do not check.
-            values.append(f"<{shortened(one.text.template)}>")
-        elif one.kind in _WITHOUT_VALUE or one.at in skipped or is_unread_parameter:
+            values.append(f"<{shortened(late.text.template)}>")
+        elif late.kind in _WITHOUT_VALUE or late.at in skip_reasons or is_unread_parameter:
             values.append("")
         else:
-            text = _checked(one, str(_evaluated(one, evaluation, needed)))
+            text = _validate_text(late, str(evaluator.value_of(late)))
             values.append(text)
-            if one.kind is LateKind.AGENT:
-                constraints += _constraints(one, text)
-    if constraints and (found := contradiction_in([*task.constraints, *constraints])):
-        raise ResolutionError(f"no agent can match {' and '.join(map(constraint_text, found))}: change 'agent'")
+            if late.kind is LateKind.AGENT:
+                constraints += _agent_constraints(late, text)
+    if constraints and (conflict := contradiction_in([*task.constraints, *constraints])):
+        raise ResolutionError(f"no agent can match {' and '.join(map(constraint_text, conflict))}: change 'agent'")
     size = sum(len(value.encode()) for value in values)
     if size > limits.LATE_VALUES_BYTES_MAX:
         raise ResolutionError(f"the values from other tasks have {size} bytes in all steps; pass large data in a file")
@@ -369,85 +396,71 @@ def _has_planned_image(task: Task, step: Step) -> bool:
 
     A runtime expression does not count, because it is not evaluated for a container in which no step runs.
     """
-    is_runtime_expression = any(one.kind is LateKind.IMAGE and one.at == step.context for one in task.late)
+    is_runtime_expression = any(late.kind is LateKind.IMAGE and late.at == step.context for late in task.late)
     if is_runtime_expression:
         return False
     is_placeholder = task.context_of(step).image.startswith("<")  # such as `<template>`
     return not is_placeholder
 
 
-def _is_shared_parameter(one: LateValue) -> bool:
-    """Return whether `one` is a parameter that the plan stores once for all steps that have `shares_parameters`."""
-    return one.kind is LateKind.PARAMETER and one.at == _WHOLE_TASK
+def _is_shared_parameter(late: LateValue) -> bool:
+    """Return whether `late` is a parameter that the plan stores once for all steps that have `shares_parameters`."""
+    return late.kind is LateKind.PARAMETER and late.at == _WHOLE_TASK
 
 
-def _checked(one: LateValue, text: str) -> str:
+# --- one value ---
+
+
+def _validate_text(late: LateValue, text: str) -> str:
     """Validate `text`, the result of a template that was evaluated during the run, and return it normalized.
 
-    `one.kind` specifies what the text must be, such as an image name or a cache key. Raise ResolutionError if the text
+    `late.kind` specifies what the text must be, such as an image name or a cache key. Raise ResolutionError if the text
     is invalid.
     """
-    if one.kind is LateKind.IMAGE:
+    if late.kind is LateKind.IMAGE:
         text = strip_invisible(text)
         if not can_be_image(text):
             raise ResolutionError(f"{shortened(text)!r} is not a valid image name")
-    if one.kind is LateKind.ENV and bytes_of(f"{one.name}={text}") > limits.WORD_BYTES_MAX:
-        most = f"the limit is {limits.WORD_BYTES_MAX - bytes_of(one.name) - 1}; pass large data in a file"
-        raise ResolutionError(f"the variable {one.name} has {bytes_of(text)} bytes; {most}")
-    if one.kind is LateKind.GROUP and (problem := problem_of_name(text)):
+    if late.kind is LateKind.ENV and bytes_of(f"{late.name}={text}") > limits.WORD_BYTES_MAX:
+        most = f"the limit is {limits.WORD_BYTES_MAX - bytes_of(late.name) - 1}; pass large data in a file"
+        raise ResolutionError(f"the variable {late.name} has {bytes_of(text)} bytes; {most}")
+    if late.kind is LateKind.GROUP and (problem := problem_of_name(text)):
         raise ResolutionError(f"the name of its concurrency group {problem}: {shortened(text)!r}")
-    if one.kind is LateKind.CACHE and (problem := cache_key_problem(text)):
+    if late.kind is LateKind.CACHE and (problem := cache_key_problem(text)):
         raise ResolutionError(f"the key of its cache {problem}: {shortened(text)!r}")
-    if one.kind is LateKind.PATTERN:
-        is_of_step = one.at != _WHOLE_TASK
-        return _pattern(text, may_be_anywhere=is_of_step)  # only a step's cache may be outside the workspace
+    if late.kind is LateKind.PATTERN:
+        is_of_step = late.at != _WHOLE_TASK
+        return _validate_pattern(text, may_be_anywhere=is_of_step)  # only a step's cache may be outside the workspace
     return text
 
 
-def _evaluated(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> Value:
+def _validate_pattern(text: str, *, may_be_anywhere: bool) -> str:
     try:
-        is_typed = one.kind in {LateKind.WHEN, LateKind.MATRIX}
-        return evaluation.value(one.text) if is_typed else evaluation.text(one.text)
-    except TemplateError as error:
-        others = (f"{task.name!r} ended {task.state}" for task in needed if task.state is not State.SUCCEEDED)
-        reason = "; ".join([f"{shortened(one.text.template)} cannot be evaluated: {error.message}", *others])
-        raise ResolutionError(reason[: limits.REASON_CHARS_MAX]) from None
+        return clean_pattern(text, may_be_anywhere=may_be_anywhere)
+    except PathPatternError as error:
+        raise ResolutionError(f"the path {shortened(text)!r} of its files {error}") from None
 
 
-def _holds(value: Value) -> bool:
-    try:
-        return is_truthy(value)
-    except TemplateError as error:
-        raise ResolutionError(f"its condition cannot be evaluated: {error.message}") from None
-
-
-def _constraints(one: LateValue, text: str) -> list[Constraint]:
-    """Convert the evaluated `text` of an `agent` setting into constraints.
-
-    If `one.name` names a label, such as `os`, the text is its allowed value or, with `is_structure`, a JSON list of
-    such values. Otherwise the text consists of whole selectors, such as `gpu=true`.
-    """
-    if one.name:
-        values = tuple(text_of(item, Fuel()) for item in loads(text)) if one.text.is_structure else (text,)
-        wrong = next(filterfalse(is_label_value, values), None)
-        if wrong is not None:
-            raise ResolutionError(f"{shortened(wrong)!r} is not a valid value for the agent label {one.name!r}")
-        return [Constraint(key=one.name, operator="in", values=values)]
-    found = [constraint_of(part) for part in constraints_in(text)]
-    if None in found:
-        raise ResolutionError(f"{shortened(text)!r} is not a valid agent label selector, such as gpu=true")
-    return [constraint for constraint in found if constraint is not None]
-
-
-def _for_job(pattern: str, matrix: Mapping[str, str]) -> str:
+def _pattern_with_matrix_values(pattern: str, matrix: Mapping[str, str]) -> str:
     try:
         return pattern_for_job(pattern, matrix)
     except PathPatternError as error:
         raise ResolutionError(f"the pattern {shortened(pattern)!r} {error}; {error.hint}") from None
 
 
-def _pattern(text: str, *, may_be_anywhere: bool) -> str:
-    try:
-        return clean_pattern(text, may_be_anywhere=may_be_anywhere)
-    except PathPatternError as error:
-        raise ResolutionError(f"the path {shortened(text)!r} of its files {error}") from None
+def _agent_constraints(late: LateValue, text: str) -> list[Constraint]:
+    """Convert the evaluated `text` of an `agent` setting into constraints.
+
+    If `late.name` names a label, such as `os`, the text is its allowed value or, with `is_structure`, a JSON list of
+    such values. Otherwise the text consists of whole selectors, such as `gpu=true`.
+    """
+    if late.name:
+        values = tuple(text_of(item, Fuel()) for item in loads(text)) if late.text.is_structure else (text,)
+        wrong = next(filterfalse(is_label_value, values), None)
+        if wrong is not None:
+            raise ResolutionError(f"{shortened(wrong)!r} is not a valid value for the agent label {late.name!r}")
+        return [Constraint(key=late.name, operator="in", values=values)]
+    found = [constraint_of(part) for part in constraints_in(text)]
+    if None in found:
+        raise ResolutionError(f"{shortened(text)!r} is not a valid agent label selector, such as gpu=true")
+    return [constraint for constraint in found if constraint is not None]

@@ -1,9 +1,13 @@
 """Copies the live state database into a single file that holds no deleted content.
 
-A state with incremental vacuum has always been written with `secure_delete`, so its pages are copied as they are. The
-file of an earlier release may hold deleted rows anywhere. It is rebuilt with `VACUUM INTO`, which is much slower.
+There are two ways:
 
-Either way, the copy is then read in "parts" of `PART_BYTES`, and each part is hashed.
+- Copy the pages as they are. This needs a state with incremental vacuum, which has always been written with
+  `secure_delete`, and with recorded page checksums. `_PageCheck` then verifies the pages and erases their unused space.
+- Rebuild the file with `VACUUM INTO`, which is much slower. The file of an earlier release needs this, because it may
+  hold deleted rows anywhere.
+
+Either way, the copy is then read in *parts* of `PART_BYTES`, and each part is hashed.
 """
 
 from __future__ import annotations
@@ -50,23 +54,11 @@ def copy_verified(state_path: Path, to: Path, report: Report) -> tuple[int, tupl
     with closing(open_read_only(state_path)) as db:
         db.execute("BEGIN")
         index = machine.position(db).index
-        vacuum_mode, _pages, _free_pages, page_bytes = read_layout(db)
-        can_copy_pages = vacuum_mode == INCREMENTAL and page_bytes == _PAGE_BYTES
-        # The checksums that the pages of this read transaction must match, or None if there are none.
-        sums = PageChecksums(state_path).of_open_read() if can_copy_pages else None
-        if sums is not None:
+        page_check = _page_check_for(db, state_path)
+        if page_check is not None:
             _copy_pages(db, to, report)
-    page_check: _PageCheck | None = None
-    if sums is not None:
-        checksums, pages_in_wal = sums
-        page_check = _PageCheck(state_path, checksums, pages_in_wal)
-    else:  # without page checksums, SQLite's own check verifies a rebuilt copy
-        rebuild(state_path, to, lambda done: report(done // 2))
-        with closing(open_read_only(to)) as db:
-            db.set_progress_handler(lambda: report(to.stat().st_size // 2), _STEPS_PER_REPORT)
-            if db.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
-                raise damaged(state_path, "quick_check found a fault")
-            index = machine.position(db).index  # `rebuild` read the state later, so the copy may be newer
+    if page_check is None:
+        index = _rebuild_and_check(state_path, to, report)  # it reads the state again, so its copy may be newer
     return index, _hash_parts(to, page_check, report)
 
 
@@ -99,15 +91,37 @@ def size_of(path: Path) -> int:
     return 0
 
 
+def _page_check_for(db: sqlite3.Connection, state_path: Path) -> _PageCheck | None:
+    """Return the check for a copy of the pages in `db`'s open transaction, or None if the state must be rebuilt."""
+    vacuum_mode, _pages, _free_pages, page_bytes = read_layout(db)
+    if vacuum_mode != INCREMENTAL or page_bytes != _PAGE_BYTES:
+        return None
+    recorded = PageChecksums(state_path).of_open_read()
+    if recorded is None:
+        return None
+    checksums, pages_in_wal = recorded
+    return _PageCheck(state_path, checksums, pages_in_wal)
+
+
+def _rebuild_and_check(state_path: Path, to: Path, report: Report) -> int:
+    """Rebuild the state into `to`, verify it with SQLite's own check, and return its Raft log index."""
+    rebuild(state_path, to, lambda done: report(done // 2))
+    with closing(open_read_only(to)) as db:
+        db.set_progress_handler(lambda: report(to.stat().st_size // 2), _STEPS_PER_REPORT)
+        if db.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
+            raise damaged(state_path, "quick_check found a fault")
+        return machine.position(db).index
+
+
 def _copy_pages(db: sqlite3.Connection, to: Path, report: Report) -> None:
-    def copied(status: int, left: int, total: int) -> None:
+    def report_progress(status: int, left: int, total: int) -> None:
         if report((total - left) * _PAGE_BYTES // 2):
             raise InterruptedError
 
     with closing(sqlite3.connect(to, isolation_level=None)) as copy:
         copy.execute("PRAGMA journal_mode = OFF")
         copy.execute("PRAGMA synchronous = OFF")
-        db.backup(copy, pages=4096, progress=copied)
+        db.backup(copy, pages=4096, progress=report_progress)
     with closing(sqlite3.connect(to, isolation_level=None)) as copy:
         copy.execute("PRAGMA synchronous = OFF")
         copy.execute("PRAGMA journal_mode = DELETE")  # a reader of a file in WAL mode would create files beside it
@@ -135,15 +149,15 @@ class _PageCheck:
 
     SQLite may leave a stale copy of a row in that space when it rebalances a b-tree, even with `secure_delete`.
 
-    `sums` has the CRC-32 of each page of the database file. `in_log` has the numbers of the pages that are in the
-    write-ahead log (WAL). Those pages are not verified.
+    `checksums` has the CRC-32 of each page of the database file. The pages that are in the write-ahead log (WAL) are
+    not verified.
     """
 
-    def __init__(self, state_path: Path, sums: Sequence[int], in_log: set[int]) -> None:
+    def __init__(self, state_path: Path, checksums: Sequence[int], pages_in_wal: set[int]) -> None:
         self._state_path = state_path
-        self._sums = sums
-        self._in_log = in_log
-        self._types = b""  # one byte for each page after the latest pointer map page
+        self._checksums = checksums
+        self._pages_in_wal = pages_in_wal
+        self._page_types = b""  # one byte for each page after the latest pointer map page
 
     def verify_and_erase(self, part: bytearray, offset: int) -> list[slice]:
         """Process the part at `offset`, and return the ranges of it that were erased."""
@@ -157,9 +171,11 @@ class _PageCheck:
             self._verify(number, page)
             pages_after_map = (number - _FIRST_MAP_PAGE) % _MAP_EVERY
             if pages_after_map == 0:  # this page is a pointer map
-                self._types = bytes(page[::_MAP_ENTRY_BYTES])  # the type is the first byte of each entry
+                self._page_types = bytes(page[::_MAP_ENTRY_BYTES])  # the type is the first byte of each entry
                 continue
-            page_type = self._types[pages_after_map - 1]  # the map's entry 0 describes the page right after the map
+            page_type = self._page_types[
+                pages_after_map - 1
+            ]  # the map's entry 0 describes the page right after the map
             if page_type not in _BTREE_TYPES:
                 continue
             start, end = _unallocated_range(page)
@@ -169,8 +185,8 @@ class _PageCheck:
         return erased
 
     def _verify(self, number: int, page: memoryview) -> None:
-        has_checksum = number <= len(self._sums) and number not in self._in_log
-        if has_checksum and zlib.crc32(page) != self._sums[number - 1]:
+        has_checksum = number <= len(self._checksums) and number not in self._pages_in_wal
+        if has_checksum and zlib.crc32(page) != self._checksums[number - 1]:
             raise damaged(self._state_path, f"page {number} does not match its checksum")
 
 

@@ -1,4 +1,11 @@
-"""Progress reporting for image pulls: the state of each pull, and which pulls an attempt is waiting for."""
+"""Progress reporting for image pulls.
+
+Several attempts may wait for the same image, so each pull has one shared `PullProgress`. Each attempt has its own
+`AttemptPulls`, which turns the pulls that it waits for into two kinds of messages:
+
+- A status line while it waits, such as "pulling an image (no data yet): python:3.12".
+- *Notes*, which are displayed with the next step that starts, such as the size and duration of a finished pull.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +22,7 @@ from pistage.core.values.sizes import size_text
 _FIRST_REPORT_S: Final = 1.0
 #: The interval between progress reports grows by this factor, up to this maximum, because each report becomes an entry
 #: in the Raft log.
-_SLOWER = 1.5
+_REPORT_INTERVAL_GROWTH = 1.5
 _REPORT_MAX_S = 20.0
 
 
@@ -23,10 +30,11 @@ class PullProgress:
     """The progress of one image pull, shared by all attempts that wait for the image."""
 
     def __init__(self) -> None:
-        self.has_begun = self.is_from_registry = False
-        self.waiters = 0
+        self.has_begun = False
+        self.is_from_registry = False
+        self.waiters = 0  # the number of open `waiting_for` blocks
         self.sizes: dict[str, int] = {}  # size of each layer to download; 0 until the engine reports it
-        self.received: dict[str, int] = {}
+        self.received: dict[str, int] = {}  # bytes so far, by layer
 
     def begin(self, *, is_from_registry: bool = True) -> None:
         """Reset the progress at the start of a pull, since an earlier try may have failed."""
@@ -36,15 +44,14 @@ class PullProgress:
         self.received = {}
 
     def __str__(self) -> str:
-        received = sum(self.received.values())
-        sizes = self.sizes
-        if not sizes:
+        if not self.sizes:
             return "no data yet"
-        known_sizes = {layer: size for layer, size in sizes.items() if size > 0}
-        if all(sizes.values()):
-            return f"{size_text(received)} of {size_text(sum(sizes.values()))}"
-        complete = sum(self.received.get(layer, 0) >= size for layer, size in known_sizes.items())
-        return f"{size_text(received)}, {complete} of {len(sizes)} layers"
+        received = size_text(sum(self.received.values()))
+        is_total_known = all(self.sizes.values())
+        if is_total_known:
+            return f"{received} of {size_text(sum(self.sizes.values()))}"
+        complete_layers = sum(0 < size <= self.received.get(layer, 0) for layer, size in self.sizes.items())
+        return f"{received}, {complete_layers} of {len(self.sizes)} layers"
 
 
 class AttemptPulls:
@@ -62,9 +69,9 @@ class AttemptPulls:
     def __init__(self) -> None:
         self.tell: Callable[[str], Awaitable[None]] | None = None
         self.remark: Callable[[str], None] = lambda _: None
-        self.record: Callable[[str, str, bool], Awaitable[str]] = _unrecorded
+        self.record: Callable[[str, str, bool], Awaitable[str]] = _keep_digest
         self.time_pull_or_start: Callable[[Phase], AbstractContextManager[object]] = nullcontext
-        self._awaited: list[tuple[str, PullProgress]] = []
+        self._awaited_pulls: list[tuple[str, PullProgress]] = []
         # Messages for the user that `take_notes` has not returned yet. The keys only prevent duplicates: the summary of
         # a pull has the image's name as its key, and every other message is its own key.
         self._notes: dict[str, str] = {}
@@ -75,7 +82,7 @@ class AttemptPulls:
 
         Image names come last, since narrow screens truncate the line.
         """
-        pulls = {name: progress for name, progress in self._awaited if progress.has_begun}
+        pulls = {name: progress for name, progress in self._awaited_pulls if progress.has_begun}
         if not pulls:
             return ""
         what = "an image" if len(pulls) == 1 else f"{len(pulls)} images"
@@ -99,30 +106,31 @@ class AttemptPulls:
 
         Every operation that may pull the image must run inside such a block.
         """
-        began = time.monotonic()
+        began_s = time.monotonic()
         if progress.waiters == 0:
             progress.has_begun = False  # an earlier pull may have left it set
         progress.waiters += 1
-        self._awaited.append((name, progress))
+        self._awaited_pulls.append((name, progress))
         try:
-            async with running(self._keep_telling()):
+            async with running(self._report_periodically()):
                 yield
         finally:
             progress.waiters -= 1
-            self._awaited.remove((name, progress))
+            self._awaited_pulls.remove((name, progress))
             if self.tell is not None and progress.has_begun:
                 await self.tell(self.sentence)
         if progress.has_begun and progress.is_from_registry:
             amount = size_text(sum(progress.received.values()))
-            self._notes.setdefault(name, f"pull of image {name}: {amount}, {time.monotonic() - began:.1f} s")
+            self._notes.setdefault(name, f"pull of image {name}: {amount}, {time.monotonic() - began_s:.1f} s")
 
-    async def _keep_telling(self) -> None:
+    async def _report_periodically(self) -> None:
         wait_s = _FIRST_REPORT_S
         while self.tell is not None:
             await asyncio.sleep(wait_s)
             await self.tell(self.sentence)
-            wait_s = min(_SLOWER * wait_s, _REPORT_MAX_S)
+            wait_s = min(_REPORT_INTERVAL_GROWTH * wait_s, _REPORT_MAX_S)
 
 
-async def _unrecorded(name: str, digest: str, is_shared: bool) -> str:
+async def _keep_digest(name: str, digest: str, is_shared: bool) -> str:
+    """The default of `AttemptPulls.record`: store nothing, and let the attempt use the digest that it found."""
     return digest

@@ -1,4 +1,13 @@
-"""The registry to which a private engine pushes built images and layer caches, and from which it pulls them."""
+"""The registry to which a private engine pushes built images and layer caches, and from which it pulls them.
+
+A private engine is a Docker daemon that one attempt has for itself. The registry speaks a small part of the OCI
+distribution API. Each path is `/v2/REPOSITORY/KIND/REFERENCE`, where KIND is `manifests` or `blobs`:
+
+    GET or HEAD  /v2/layers/blobs/sha256:…                  download, or test for existence
+    POST         /v2/layers/blobs/uploads/                  start an upload; returns the URL for the content
+    PUT          /v2/layers/blobs/uploads/?digest=sha256:…  send the content
+    PUT          /v2/image/manifests/TAG                    send a manifest, to its tag or digest
+"""
 
 from __future__ import annotations
 
@@ -15,8 +24,7 @@ from pistage.agent.runtimes.common.registry.image_files import ScopedBlobs, Send
 from pistage.agent.runtimes.common.registry.references import DIGEST
 from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
 
-#: Matches `/v2/REPOSITORY/KIND/WANTED`, such as `/v2/layers/blobs/sha256:...`. WANTED is a digest, a tag, or `uploads/`
-#: for an upload.
+#: Captures the repository, the kind, and the reference: a digest, a tag, or `uploads/`.
 _ROUTE: Final = re.compile(
     rf"/v2/(image|layers|library/{BUILT_REPOSITORY})/(manifests|blobs)/(uploads/|{DIGEST}|[0-9a-z]{{1,128}})"
 )
@@ -64,26 +72,18 @@ class BuildRegistry:
 
         If the handler `mirror` is given, answer only requests for built images that the masters store, and pass all
         other requests on to `mirror`.
-
-        A blob is uploaded in two requests. A POST to `uploads/` only returns the URL for the content. A PUT to that URL
-        then sends the content, with the digest in its query. A manifest needs only a PUT, to its tag or digest.
         """
         route = _ROUTE.fullmatch(request.path)
+        repository, kind, reference = route.groups() if route else ("", "", "")
         response = web.StreamResponse(status=404)
-        repository, kind, wanted = route.groups() if route else ("", "", "")
         response.force_close()  # an idle connection would occupy the tunnel
         try:
-            if mirror is not None:
-                wanted = await self._stored_digest(repository, wanted)
-                if not wanted:
-                    return await mirror(request)
-            if request.method in {"GET", "HEAD"}:
-                await self._send(request, response, kind, self.tags.get(wanted, wanted))
-            elif request.method == "POST" and wanted == "uploads/":
-                response.set_status(202)
-                response.headers["Location"] = request.path
-            elif request.method == "PUT" and route:
-                await self._receive(request, response, request.query.get("digest", wanted))
+            if mirror is None:
+                await self._answer(request, response, kind, reference)
+            elif digest := await self._stored_digest(repository, reference):
+                await self._answer(request, response, kind, digest)
+            else:
+                return await mirror(request)
         except (ExecutionError, RegistryError, OSError) as error:
             is_upload = request.method == "PUT"
             if not isinstance(error, ConnectionError):
@@ -92,13 +92,24 @@ class BuildRegistry:
                 request.transport.abort()  # the status 200 is already sent, so only this can signal the failure
         return response
 
-    async def _stored_digest(self, repository: str, wanted: str) -> str:
-        """Return the digest of the tag or digest `wanted` if it belongs to a stored built image, or else ""."""
+    async def _answer(self, request: web.BaseRequest, response: web.StreamResponse, kind: str, reference: str) -> None:
+        """Fill in `response`, or leave it at its status 404. `reference` is "" if the path is unknown."""
+        if request.method in {"GET", "HEAD"}:
+            digest = self.tags.get(reference, reference)
+            await self._send(request, response, kind, digest)
+        elif request.method == "POST" and reference == "uploads/":
+            response.set_status(202)
+            response.headers["Location"] = request.path
+        elif request.method == "PUT" and reference:
+            await self._receive(request, response, request.query.get("digest", reference))
+
+    async def _stored_digest(self, repository: str, reference: str) -> str:
+        """Return the digest for `reference` if it belongs to a stored built image, or else ""."""
         if repository != f"library/{BUILT_REPOSITORY}":
             return ""
-        if wanted in self._blobs.sizes:
-            return wanted
-        name = f"{BUILT_REPOSITORY}:{wanted}"
+        if reference in self._blobs.sizes:
+            return reference
+        name = f"{BUILT_REPOSITORY}:{reference}"
         return built_digest(name) if await self._open_image(name) else ""
 
     async def _send(self, request: web.BaseRequest, response: web.StreamResponse, kind: str, digest: str) -> None:

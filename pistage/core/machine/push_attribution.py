@@ -26,7 +26,7 @@ from pistage.core.machine.access.linked_accounts import users_of
 from pistage.core.machine.masters import command_version
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, GitFacts, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Causes, ForgeAccount, RefSpan
-from pistage.value import replace
+from pistage.value import Mutable, replace
 
 #: Selects the login that last pushed, given a repository id, a ref, its new commit, and its former commit or NULL.
 PUSHER: Final = """
@@ -35,18 +35,19 @@ WHERE repository_id = ? AND ref = ? AND commit_id = ? AND former_id = COALESCE(?
 ORDER BY at DESC, account LIMIT 1
 """
 _SPANS_MAX: Final = 20  # ref updates to track while their pushes are unreported; older ones are recorded as a gap
-_STEPS_MAX: Final = 500  # commits to follow when tracing the pushes of one ref update
+_CHAIN_COMMITS_MAX: Final = 500  # commits to follow when tracing the pushes of one ref update
 _FORGE_URL: Final = """
 SELECT json_extract(forge.spec, '$.url') FROM repository
 JOIN forge ON forge.project = repository.project AND forge.name = repository.forge WHERE id = ?
 """
-# Selects the present URL of each Git provider that used to be at ?1. `_OWN_MOVED_TO` takes only the provider of the
-# repository ?2.
-_MOVED_TO: Final = """
+# Selects the present URL of each Git provider that used to be at the URL ?1. ?2 is a repository's id.
+_NEW_URLS: Final = """
 SELECT json_extract(spec, '$.url') FROM forge WHERE ?1 IN (SELECT value FROM json_each(spec, '$.former_urls'))
 """
-_OWN_MOVED_TO: Final = f"{_MOVED_TO} AND (project, name) = (SELECT project, forge FROM repository WHERE id = ?2)"
-_ANY_MOVED_TO: Final = f"{_MOVED_TO} ORDER BY project, name LIMIT 1"
+_NEW_URL_OF_OWN_FORGE: Final = (
+    f"{_NEW_URLS} AND (project, name) = (SELECT project, forge FROM repository WHERE id = ?2)"
+)
+_NEW_URL_OF_ANY_FORGE: Final = f"{_NEW_URLS} ORDER BY project, name LIMIT 1"
 _HEAD: Final = "SELECT commit_id, causes FROM head WHERE repository_id = ? AND ref = ?"
 # The runs of the repository ?1 for the ref ?2 at the commit ?3, except manual ones.
 _RUNS: Final = """
@@ -56,15 +57,25 @@ AND repository_id = ?1 AND git_ref = ?2 AND git_commit = ?3 AND git_event != 'ma
 _HAS_RUN: Final = f"SELECT 1 {_RUNS} LIMIT 1"
 # The unary `+` keeps SQLite from choosing an index for the order of ids, instead of one for the conditions.
 _LAST_CAUSES: Final = f"SELECT causes {_RUNS} AND causes IS NOT NULL ORDER BY +id DESC LIMIT 1"
-_PUSHES: Final = "SELECT former_id, account, is_author FROM push WHERE repository_id = ? AND ref = ? AND commit_id = ?"
+_PUSHES_OF_COMMIT: Final = (
+    "SELECT former_id, account, is_author FROM push WHERE repository_id = ? AND ref = ? AND commit_id = ?"
+)
 # Selects the pushers and authors of several commits on a ref. The third parameter is a JSON list of the commits.
-_MERGES: Final = """
+_ACCOUNTS_OF_COMMITS: Final = """
 SELECT account, is_author, commit_id FROM push
 WHERE repository_id = ? AND ref = ? AND commit_id IN (SELECT value FROM json_each(?))
 """
-_AUTHORS: Final = "SELECT account FROM push WHERE repository_id = ? AND ref = ? AND is_author"
+_AUTHORS_OF_REF: Final = "SELECT account FROM push WHERE repository_id = ? AND ref = ? AND is_author"
 _BOT_LOGIN: Final = re.compile(r".+\[bot\]|(project|group)_\d+_bot.*")  # a GitHub App, or an access token of GitLab
 _IS_SERVICE: Final = "SELECT 1 FROM user WHERE name = ? AND kind = 'service'"
+
+
+class _Trace(Mutable):
+    """What the recorded pushes say about one span."""
+
+    pushers: set[ForgeAccount]
+    authors: set[ForgeAccount]  # of the pull requests that the pushes merged
+    is_complete: bool  # all pushes of the span are known
 
 
 def of_commit(
@@ -87,11 +98,11 @@ def of_commit(
     span = RefSpan(ref=ref, before=since, after=commit, is_repeat=is_repeat)
     if between:  # otherwise the field stays unset
         span = replace(span, commits=between)
-    own = _of_span(db, repository_id, span, at)
+    causes = _of_span(db, repository_id, span, at)
     if former_causes is None or _has_run(db, repository_id, ref, former):
-        return own
+        return causes
     # The former commit has had no run, so those who pushed it are also behind this one.
-    return merge_causes(own, trace_causes(db, former_causes))
+    return merge_causes(causes, trace_causes(db, former_causes))
 
 
 def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str) -> Causes:
@@ -159,15 +170,16 @@ def trace_causes(db: sqlite3.Connection, causes: Causes) -> Causes:
 
     Return the updated record, which has the provider's present URL.
     """
-    causes = _after_moves(db, causes)
+    causes = _with_present_forge_url(db, causes)
     accounts = set(causes.accounts)
     authors = set(causes.authors)
     spans = []
     for span in causes.spans:
-        pushers = set[ForgeAccount]()  # `_trace` fills this set, and adds to `authors`
-        is_traced = _trace(db, causes.repository_id, span, pushers, authors) or span.is_traced
-        spans.append(_check_authors(db, causes, replace(span, is_traced=is_traced), pushers))
-        accounts |= pushers
+        trace = _trace_span(db, causes.repository_id, span)
+        traced_span = replace(span, is_traced=trace.is_complete or span.is_traced)
+        spans.append(_with_author_status(db, causes, traced_span, trace.pushers))
+        accounts |= trace.pushers
+        authors |= trace.authors
     return replace(causes, spans=tuple(spans), accounts=tuple(sorted(accounts)), authors=tuple(sorted(authors)))
 
 
@@ -186,7 +198,7 @@ def _load_head(db: sqlite3.Connection, repository_id: str, ref: str) -> tuple[st
     return commit, causes_json
 
 
-def _after_moves(db: sqlite3.Connection, causes: Causes) -> Causes:
+def _with_present_forge_url(db: sqlite3.Connection, causes: Causes) -> Causes:
     """Return `causes` with the present URL of its Git provider, if the provider has moved.
 
     The links between Pistage users and provider accounts are then stored under the new URL.
@@ -196,13 +208,13 @@ def _after_moves(db: sqlite3.Connection, causes: Causes) -> Causes:
     (url,) = db.execute(_FORGE_URL, (causes.repository_id,)).fetchone() or ("",)
     if url == causes.forge_url:
         return causes
-    row = db.execute(_OWN_MOVED_TO, (causes.forge_url, causes.repository_id)).fetchone()
+    row = db.execute(_NEW_URL_OF_OWN_FORGE, (causes.forge_url, causes.repository_id)).fetchone()
     # The repository may have been removed, or given to another provider.
-    row = row or db.execute(_ANY_MOVED_TO, (causes.forge_url,)).fetchone()
+    row = row or db.execute(_NEW_URL_OF_ANY_FORGE, (causes.forge_url,)).fetchone()
     return causes if row is None else replace(causes, forge_url=row[0])
 
 
-def _check_authors(db: sqlite3.Connection, causes: Causes, span: RefSpan, pushers: set[ForgeAccount]) -> RefSpan:
+def _with_author_status(db: sqlite3.Connection, causes: Causes, span: RefSpan, pushers: set[ForgeAccount]) -> RefSpan:
     """Record in `span` whether each of its commits has a known pull request author. Return the updated span.
 
     This applies only if a service account, such as a merge bot, pushed to a branch. Other spans are returned unchanged.
@@ -216,7 +228,7 @@ def _check_authors(db: sqlite3.Connection, causes: Causes, span: RefSpan, pusher
     if not (span.ref.startswith(BRANCHES) and has_service_account(db, causes.forge_url, pushers)):
         return span
     commits = [span.after, *(span.commits or ())]
-    rows = db.execute(_MERGES, (causes.repository_id, span.ref, json.dumps(commits))).fetchall()
+    rows = db.execute(_ACCOUNTS_OF_COMMITS, (causes.repository_id, span.ref, json.dumps(commits))).fetchall()
     commits_with_author = {commit for _, is_author, commit in rows if is_author}
     return replace(span, are_authors_known=commits_with_author == set(commits))
 
@@ -227,42 +239,50 @@ def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int)
     return trace_causes(db, Causes(repository_id=repository_id, forge_url=forge[0], at=at, spans=(span,)))
 
 
-def _trace(
-    db: sqlite3.Connection, repository_id: str, span: RefSpan, accounts: set[ForgeAccount], authors: set[ForgeAccount]
-) -> bool:
-    """Collect the accounts whose pushes moved a ref from the commit `span.before` to `span.after`.
-
-    Return whether all of those pushes are known. The recorded pushes are followed backwards from `span.after`. The
-    accounts that pushed are added to `accounts`, and the authors of merged pull requests to `authors`.
-
-    On a pull request's own ref, no chain is followed, and the span is traced once the pull request's author is known.
-    A span with `is_repeat` is never traced, because the recorded pushes may be those of the commit's first arrival.
-    """
-    is_pull_request = span.ref.startswith(PULL_REQUESTS)
-    is_traced = False
-    if is_pull_request:
-        opened_by = db.execute(_AUTHORS, (repository_id, span.ref)).fetchall()
-        accounts.update(codec.from_json(ForgeAccount, text) for (text,) in opened_by)
-        is_traced = bool(opened_by)
+def _trace_span(db: sqlite3.Connection, repository_id: str, span: RefSpan) -> _Trace:
+    """Collect the accounts whose recorded pushes moved a ref from the commit `span.before` to `span.after`."""
+    if span.ref.startswith(PULL_REQUESTS):
+        trace = _trace_pull_request(db, repository_id, span)
+    else:
+        trace = _trace_chain(db, repository_id, span)
     if span.commits:  # one push can merge several pull requests, as a merge queue does
-        for account, is_author, _ in db.execute(_MERGES, (repository_id, span.ref, json.dumps(span.commits))):
-            target = authors if is_author else accounts
-            target.add(codec.from_json(ForgeAccount, account))
+        for account_json, is_author, _ in db.execute(
+            _ACCOUNTS_OF_COMMITS, (repository_id, span.ref, json.dumps(span.commits))
+        ):
+            accounts = trace.authors if is_author else trace.pushers
+            accounts.add(codec.from_json(ForgeAccount, account_json))
+    if span.is_repeat:  # the recorded pushes may be those of the commit's first arrival
+        trace.is_complete = False
+    return trace
+
+
+def _trace_pull_request(db: sqlite3.Connection, repository_id: str, span: RefSpan) -> _Trace:
+    """Trace a pull request's own ref. Its author counts as a pusher, and the trace is complete once that is known."""
+    opened_by = db.execute(_AUTHORS_OF_REF, (repository_id, span.ref)).fetchall()
+    pushers = {codec.from_json(ForgeAccount, account_json) for (account_json,) in opened_by}
+    for _, account_json, _ in db.execute(_PUSHES_OF_COMMIT, (repository_id, span.ref, span.after)).fetchall():
+        pushers.add(codec.from_json(ForgeAccount, account_json))
+    return _Trace(pushers=pushers, authors=set(), is_complete=bool(opened_by))
+
+
+def _trace_chain(db: sqlite3.Connection, repository_id: str, span: RefSpan) -> _Trace:
+    """Trace a branch or tag, by following its pushes backwards from `span.after`."""
+    trace = _Trace(pushers=set(), authors=set(), is_complete=False)
     chain = [span.after]
     for commit in chain:  # the list grows during iteration
-        for former, account_json, is_author in db.execute(_PUSHES, (repository_id, span.ref, commit)).fetchall():
-            pusher_or_author = codec.from_json(ForgeAccount, account_json)
-            if is_pull_request:  # on a pull request's own ref, its author counts like a pusher
-                accounts.add(pusher_or_author)
-            elif is_author:
-                authors.add(pusher_or_author)
-            else:
-                accounts.add(pusher_or_author)
-                if _completes_chain(span, former):
-                    is_traced = True
-                elif _can_extend_chain(chain, former):
-                    chain.append(former)
-    return is_traced and not span.is_repeat
+        for former, account_json, is_author in db.execute(
+            _PUSHES_OF_COMMIT, (repository_id, span.ref, commit)
+        ).fetchall():
+            account = codec.from_json(ForgeAccount, account_json)
+            if is_author:
+                trace.authors.add(account)
+                continue
+            trace.pushers.add(account)
+            if _completes_chain(span, former):
+                trace.is_complete = True
+            elif _can_extend_chain(chain, former):
+                chain.append(former)
+    return trace
 
 
 def _completes_chain(span: RefSpan, former: str) -> bool:
@@ -274,7 +294,7 @@ def _completes_chain(span: RefSpan, former: str) -> bool:
 
 def _can_extend_chain(chain: list[str], former: str) -> bool:
     """Return whether to look for the push that brought the commit `former`, after visiting the commits in `chain`."""
-    return former != UNTOLD and former not in chain and len(chain) < _STEPS_MAX
+    return former != UNTOLD and former not in chain and len(chain) < _CHAIN_COMMITS_MAX
 
 
 def _has_run(db: sqlite3.Connection, repository_id: str, ref: str, commit: str) -> bool:

@@ -125,7 +125,7 @@ _OF_VERDICTS = (
         "GitLab gets a success before the other statuses of the commit",
         _POSTER,
         "        is_given_up = True\n",
-        "        is_given_up, due, _must_announce_last = True, due[::-1], lambda _: False\n",
+        "        is_given_up, due, with_unsent_check = True, due[::-1], []\n",
     ),
     _mutant(
         "gitlab-has-one-pipeline",

@@ -13,12 +13,13 @@ those names back. For example, `v[0-9]+` becomes `v[0-9]*`, followed by the exce
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import groupby, product
 from typing import Final
 
 from pistage.core.values.nodes import MapNode, shortened
 from pistage.importers.conversion import CALLED, Conversion, NotConvertedError, as_texts
+from pistage.value import Frozen
 
 _DIGITS: Final = "[0-9]+"
 #: A character or a class of characters that `?` makes optional.
@@ -30,8 +31,15 @@ _OPTIONAL: Final = re.compile(r"(\[[^]]*\]|[^*?+])\?")
 _WORKFLOWS: Final = re.compile(r"(?P<sign>!?)\.github/(?:\*\*|(?:workflows/|(?=\*\*/))(?P<name>.+))")
 _WILDCARDS_MAX: Final = 4  # each `?` or `**` within a name doubles the number of patterns
 _LARGEST_SIZE: Final = (999, 0)  # sorts after every result of `_size`
-#: A pattern, and the result of `_exceptions` for it.
-_WithExceptions = tuple[str, Sequence[str] | None]
+
+
+class _ConvertedPattern(Frozen):
+    """A GitHub pattern without its sign, and the glob that replaces it."""
+
+    original: str
+    glob: str
+    # Globs for the names that `glob` matches and the original does not. None if they cannot be worked out.
+    exceptions: Sequence[str] | None
 
 
 def patterns_in(filters: MapNode, key: str, conversion: Conversion) -> list[str]:
@@ -39,30 +47,43 @@ def patterns_in(filters: MapNode, key: str, conversion: Conversion) -> list[str]
 
     `key` is "branches", "tags" or "paths". In the result, a leading `!` excludes names, and the last match decides.
     """
-    written = [*as_texts(filters.get(key)), *(f"!{one}" for one in as_texts(filters.get(f"{key}-ignore")))]
+    written = [*as_texts(filters.get(key)), *(f"!{pattern}" for pattern in as_texts(filters.get(f"{key}-ignore")))]
     if key == "paths":
-        written = [moved for one in written for moved in _with_new_paths(one, conversion)]
-    patterns: list[str] = []
+        written = [path for pattern in written for path in _with_new_paths(pattern, conversion)]
+    globs: list[str] = []
     # A group is a series of consecutive patterns with the same sign. Their order does not matter on GitHub.
-    for is_excluded, group in groupby(written, lambda one: one.startswith("!")):
+    for is_excluded, group in groupby(written, lambda pattern: pattern.startswith("!")):
         sign, opposite_sign = ("!", "") if is_excluded else ("", "!")
-        variants = [variant for text in group for variant in _variants(text.removeprefix("!"))]
-        found = [(variant, _exceptions(variant, key)) for variant in variants]
         # An exception would also override the patterns of earlier groups, so only the first group gets exceptions.
-        is_first_group = not patterns
-        for one, exceptions in sorted(found, key=_order_in_group):
-            glob = _glob_of(one)
-            patterns.append(sign + glob)
-            if exceptions and is_first_group:
-                patterns += [opposite_sign + other for other in exceptions]
-            # Tell the user if the result matches more than the original.
-            are_exceptions_unknown = exceptions is None
-            are_exceptions_omitted = bool(exceptions) and not is_first_group
-            is_directory = key == "paths" and _is_probably_directory(one, conversion)
-            if are_exceptions_unknown or are_exceptions_omitted or is_directory:
-                effect = "also matches the files below a directory" if key == "paths" else f"became '{shortened(glob)}'"
-                conversion.change(filters, f"the pattern '{shortened(one)}' {effect}, so it can match more names")
-    return patterns
+        is_first_group = not globs
+        for pattern in _convert_group(group, key):
+            globs.append(sign + pattern.glob)
+            if pattern.exceptions and is_first_group:
+                globs += [opposite_sign + exception for exception in pattern.exceptions]
+            lacks_exceptions = pattern.exceptions is None or (bool(pattern.exceptions) and not is_first_group)
+            is_directory = key == "paths" and _is_probably_directory(pattern.original, conversion)
+            if lacks_exceptions or is_directory:
+                conversion.change(filters, _matches_more_text(pattern, key))
+    return globs
+
+
+def _convert_group(group: Iterable[str], key: str) -> list[_ConvertedPattern]:
+    """Convert patterns that have the same sign, and sort them so that no exception overrides another of them.
+
+    The exception of `v[0-9]+` rejects `v1.2`, so `v[0-9]+.[0-9]+` must come after it. Patterns for shorter names
+    therefore come first, and patterns without exceptions come last.
+    """
+    variants = [variant for pattern in group for variant in _variants(pattern.removeprefix("!"))]
+    converted = [
+        _ConvertedPattern(original=variant, glob=_glob_of(variant), exceptions=_exceptions(variant, key))
+        for variant in variants
+    ]
+    return sorted(converted, key=lambda pattern: _size(pattern.original) if pattern.exceptions else _LARGEST_SIZE)
+
+
+def _matches_more_text(pattern: _ConvertedPattern, key: str) -> str:
+    effect = "also matches the files below a directory" if key == "paths" else f"became '{shortened(pattern.glob)}'"
+    return f"the pattern '{shortened(pattern.original)}' {effect}, so it can match more names"
 
 
 def _glob_of(pattern: str) -> str:
@@ -70,16 +91,6 @@ def _glob_of(pattern: str) -> str:
     glob = pattern.replace(_DIGITS, "[0-9]*")  # one digit and then anything; the exceptions reject non-digits
     glob = glob.replace("]**", "]*")  # the new `*` must not form a `**` with a `*` that follows it
     return glob.replace("\\+", "[+]")  # a literal plus sign
-
-
-def _order_in_group(found: _WithExceptions) -> tuple[int, int]:
-    """Return a sort key that keeps the exceptions of one pattern from overriding another pattern of the same sign.
-
-    The exception of `v[0-9]+` rejects `v1.2`, so `v[0-9]+.[0-9]+` must come after it. Patterns for shorter names
-    therefore come first, and patterns without exceptions come last.
-    """
-    pattern, exceptions = found
-    return _size(pattern) if exceptions else _LARGEST_SIZE
 
 
 def _is_probably_directory(pattern: str, conversion: Conversion) -> bool:
@@ -113,10 +124,10 @@ def _variants(pattern: str) -> list[str]:
     variants, or for a `?` or `+` that a glob cannot express.
     """
     pattern = pattern.replace(f"{_DIGITS}*", "[0-9]*")  # the `*` matches further digits, so the `+` is redundant
-    is_long = pattern.count("?") + len(re.findall(r"[^/]\*\*", pattern)) > _WILDCARDS_MAX
+    has_too_many_variants = pattern.count("?") + len(re.findall(r"[^/]\*\*", pattern)) > _WILDCARDS_MAX
     # Take out each use of `?` and `+` that can be converted. Any that remains cannot.
     without_supported = _OPTIONAL.sub("", pattern.replace(_DIGITS, "*").replace("\\+", ""))
-    if is_long or re.search(r"[?+]", without_supported):
+    if has_too_many_variants or re.search(r"[?+]", without_supported):
         raise NotConvertedError(f"the pattern '{shortened(pattern)}' matches different names in Pistage: rewrite it")
     variants = []
     for text in _expand_optional_characters(pattern):

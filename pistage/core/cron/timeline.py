@@ -11,7 +11,6 @@ Terms in this file:
 
 - A "gap" is the time between two stored periods. `left` and `right` are the stored periods before and after it, or None
   where there is none. Only the method `gaps` uses the word more widely, for failed runs too.
-- A "hole" is time that would belong to no period at all. The periods at the edges of a gap are adjusted to avoid one.
 - A "daily time" is the scheduled time of a date on which the expression fires exactly once. A period is "daily" if its
   own expression has such a time on its date. This includes the periods of a weekly schedule.
 
@@ -153,13 +152,6 @@ class Period(Frozen, kw_only=False):
         return replace(time, cron=self.recurrence.cron, day=day) if is_stored else time
 
 
-class _PeriodEnd(NamedTuple):
-    """The end and the date of a period whose start is not known yet."""
-
-    nominal: int
-    day: date
-
-
 class Timeline:
     """Divides a schedule's history into periods, one for each scheduled time, whether or not a run exists.
 
@@ -272,142 +264,13 @@ class Timeline:
         return left, right
 
     def _divide(self, left: Period | None, right: Period | None, after: int, until: int) -> Iterator[Period]:
-        """Yield a `Period` for each scheduled time between the recorded runs `left` and `right` that has no run.
-
-        Only periods that end in (`after`, `until`] are computed. As an exception, the periods next to `left` and
-        `right` are always yielded if they had to be adjusted to avoid an overlap or a hole.
-        """
+        """Return the periods of the gap between the stored periods `left` and `right`. See `_Gap.periods`."""
         gap_start = left.nominal if left else BEGINNING
         gap_end = right.since if right else END
         if gap_start >= gap_end:
-            return
-        # A gap has three parts, each of which may be empty:
-        #
-        #     left | adjusted `head` | regular periods, which end in (start, stop] | adjusted `tail` | right
-        #          ^ gap_start       ^ head_end                                                      ^ gap_end
-        head, start = self._start_of_gap(left, right) if left else ([], BEGINNING)
-        tail, stop = self._end_of_gap(left, right, start, head) if right else ([], END)
-        yield from self._chained(gap_start, head)
-        head_end = head[-1].nominal if head else gap_start
-
-        def last_period_end(at: int) -> int:
-            """Return the end of the last regular period up to `at`, or `head_end` if there is none."""
-            time = self.recurrence.last_time(start, min(at, stop))
-            return time if time > start else head_end
-
-        times = self.recurrence.times(max(start, after), min(stop, until))
-        regular_ends = ((time, self.recurrence.date_of(time)) for time in times)
-        yield from self._chained(last_period_end(after), regular_ends)
-        if tail:
-            yield from self._chained(last_period_end(stop), tail)
-
-    def _chained(self, since: int, ends: Iterable[tuple[int, date]]) -> Iterator[Period]:
-        """Yield a period for each end and date in `ends`. They follow each other without holes from `since` on."""
-        for nominal, day in ends:
-            if nominal > since:
-                # The period may have had a run whose result was deleted. `_forgotten_until` is 0 if nothing was
-                # deleted, so `max` keeps that from counting as later than a `since` of `BEGINNING` (-1).
-                is_unknown = self._forgotten_until > max(since, 0)
-                yield Period(
-                    since, nominal, day, self.recurrence, TimeState.UNKNOWN if is_unknown else TimeState.MISSING
-                )
-                since = nominal
-
-    def _start_of_gap(self, left: Period, right: Period | None) -> tuple[list[_PeriodEnd], int]:
-        """Compute the first periods after the stored period `left`, so that no date is repeated or lost.
-
-        The new periods can deviate from the cron expression in two ways:
-
-        - A daily time is dropped if `left` already covers its date, as in the example at the top of this file.
-        - A later date whose time falls within `left` gets a period of one second. For example, `left` ends on Monday
-          at 23:00 in Los Angeles, and the schedule then moves to 06:00 in Tokyo. Tuesday's 06:00 has already passed
-          there, so Tuesday gets the second that follows `left`.
-
-        Return the end and the date of each new period, and the instant after which the cron expression applies
-        normally.
-        """
-        head: list[_PeriodEnd] = []
-        start = left.nominal
-        local_day = self.recurrence.local_date(left.nominal)
-        # Usually `local_day` equals `left.day`, and only that date is examined. After a change of zone, these are the
-        # dates that the new zone repeats (it is behind) or has jumped over (it is ahead).
-        first_day = min(local_day, left.day + _DAY)
-        last_day = max(local_day, left.day)
-        for day in _dates(first_day, last_day):
-            time = self._daily_time(day)
-            if time is None:
-                continue
-            if day <= left.day and _is_daily(left):
-                start = max(start, time)  # `left` covers this date, so drop its time
-            elif day > left.day and time <= left.nominal and (right is None or day < right.day):
-                # No stored period has this date, but its time lies within `left`. Give it the next free second.
-                end = left.nominal + (len(head) + 1) * _SECOND_MS
-                head.append(_PeriodEnd(min(end, right.since if right else END), day))
-        return head, start
-
-    def _end_of_gap(
-        self, left: Period | None, right: Period, start: int, head: list[_PeriodEnd]
-    ) -> tuple[list[_PeriodEnd], int]:
-        """Compute the last periods before the stored period `right`, so that no date is repeated or lost.
-
-        The new periods can deviate from the cron expression in three ways. In the examples, `right` is Thursday's
-        period, and starts on Wednesday at 06:00.
-
-        - A daily time is dropped if `right` already covers its date.
-        - A period that would end within `right` is cut. With runs at 18:00, Wednesday's period ends at 06:00.
-        - A period that would leave a hole is stretched. With runs at 03:00, Wednesday's period also ends at 06:00.
-
-        `start` and `head` come from `_start_of_gap`. The last entry of `head` may be moved into the result.
-
-        Return the end and the date of each new period, and the instant up to which the cron expression applies
-        normally.
-        """
-        local_day = self.recurrence.local_date(right.since)
-        tail, stop = self._conflicts_with_right(left, right, local_day)
-        # Move the preceding period into the tail too, because it may have to be stretched up to `right`.
-        last = self.recurrence.last_time(start, stop)
-        if last > start:
-            tail.insert(0, _PeriodEnd(last, self.recurrence.date_of(last)))
-            stop = last - 1
-        elif head:
-            tail.insert(0, head.pop())
-        # A hole may remain between the tail and `right`. It belongs to the date on which `right` starts. But if `right`
-        # is daily, its own date cannot have a second period, so the hole belongs to an earlier date.
-        hole_day = min(local_day, right.day - _DAY) if _is_daily(right) else local_day
-        # A hole on a new date gets a period of its own. Otherwise `_ending_at` stretches the last period over it.
-        needs_own_period = not tail or (tail[-1].nominal < right.since and tail[-1].day < hole_day)
-        if needs_own_period:
-            day = max(hole_day, left.day) if left else hole_day  # dates must not go backwards after `left`
-            tail.append(_PeriodEnd(right.since, day))
-        return _ending_at(tail, right.since), stop
-
-    def _conflicts_with_right(
-        self, left: Period | None, right: Period, local_day: date
-    ) -> tuple[list[_PeriodEnd], int]:
-        """Find the daily times that conflict with the stored period `right`, which starts on `local_day`.
-
-        Return two results. The first lists the dates that no stored period has, but whose times lie within `right`. The
-        caller moves those times back. The second is the instant up to which the cron expression applies normally.
-        """
-        stop = right.since
-        displaced: list[_PeriodEnd] = []
-        # Examine the dates around the start of `right`, and at most two days into it.
-        first_day = min(local_day, right.day)
-        last_day_inside = min(right.day - _DAY, local_day + 2 * _DAY)
-        last_day = max(local_day, last_day_inside)
-        for day in _dates(first_day, last_day):
-            time = self._daily_time(day)
-            if time is None:
-                continue
-            if day >= right.day and _is_daily(right):
-                stop = min(stop, time - 1)  # `right` covers this date, so drop its time
-            elif time > right.since and _is_date_between(day, left, right):
-                displaced.append(_PeriodEnd(time, day))
-        return displaced, stop
-
-    def _daily_time(self, day: date) -> int | None:
-        """Return the current expression's daily time on `day`, or None. A one-time schedule has no daily times."""
-        return None if self._is_once else _only_time(self.recurrence, day)
+            return iter(())
+        gap = _Gap(self.recurrence, left, right, is_once=self._is_once, forgotten_until=self._forgotten_until)
+        return gap.periods(after, until)
 
 
 def inferred_period(nominal: int, recurrence: Recurrence, earlier: Sequence[Period]) -> Period:
@@ -428,6 +291,144 @@ def inferred_period(nominal: int, recurrence: Recurrence, earlier: Sequence[Peri
         if earlier and since - previous_end <= min(_HOUR_MS, (nominal - since) // 2):
             since = previous_end
     return Period(max(since, previous_end), nominal, recurrence.date_of(nominal), recurrence)
+
+
+class _PeriodEnd(NamedTuple):
+    """The end and the date of a period whose start is not known yet."""
+
+    nominal: int
+    day: date
+
+
+class _Gap:
+    """Divides the time between the stored periods `left` and `right` into periods. Either may be None.
+
+    The stored periods may come from another cron expression or time zone. The periods next to them are therefore
+    adjusted, so that no date is repeated or lost, and no time is left without a period (a "hole"):
+
+        left | head | regular periods | tail | right
+
+    Each of the three parts may be empty. The regular periods follow the current expression, and end at its times in
+    (`_regular_after`, `_regular_until`].
+    """
+
+    def __init__(
+        self, recurrence: Recurrence, left: Period | None, right: Period | None, *, is_once: bool, forgotten_until: int
+    ) -> None:
+        self._recurrence = recurrence
+        self._left = left
+        self._right = right
+        self._is_once = is_once
+        self._forgotten_until = forgotten_until
+        self._start = left.nominal if left else BEGINNING
+        self._head: list[_PeriodEnd] = []
+        self._regular_after = self._start
+        self._regular_until = right.since if right else END
+        self._tail: list[_PeriodEnd] = []
+
+    def periods(self, after: int, until: int) -> Iterator[Period]:
+        """Yield the head, the regular periods that end in (`after`, `until`], and the tail. Call this only once."""
+        if self._left:
+            self._build_head(self._left)
+        if self._right:
+            self._build_tail(self._right)
+        yield from self._consecutive_periods(self._start, self._head)
+        times = self._recurrence.times(max(self._regular_after, after), min(self._regular_until, until))
+        regular_ends = ((time, self._recurrence.date_of(time)) for time in times)
+        yield from self._consecutive_periods(self._last_end_up_to(after), regular_ends)
+        if self._tail:
+            yield from self._consecutive_periods(self._last_end_up_to(self._regular_until), self._tail)
+
+    def _build_head(self, left: Period) -> None:
+        """Resolve the conflicts of daily times with `left`, in two ways.
+
+        - A time is dropped if `left` already covers its date, as in the example at the top of this file.
+        - A later date whose time falls within `left` gets a period of one second. For example, `left` ends on Monday
+          at 23:00 in Los Angeles, and the schedule then moves to 06:00 in Tokyo. Tuesday's 06:00 has already passed
+          there, so Tuesday gets the second that follows `left`.
+        """
+        right = self._right
+        local_day = self._recurrence.local_date(left.nominal)
+        # Usually `local_day` equals `left.day`, and only that date is examined. After a change of zone, these are the
+        # dates that the new zone repeats (it is behind) or has jumped over (it is ahead).
+        first_day = min(local_day, left.day + _DAY)
+        last_day = max(local_day, left.day)
+        for day, time in self._daily_times(first_day, last_day):
+            if day <= left.day and _is_daily(left):
+                self._regular_after = max(self._regular_after, time)  # drops the time
+            elif day > left.day and time <= left.nominal and (right is None or day < right.day):
+                next_free_second = left.nominal + (len(self._head) + 1) * _SECOND_MS
+                self._head.append(_PeriodEnd(min(next_free_second, right.since if right else END), day))
+
+    def _build_tail(self, right: Period) -> None:
+        """Make the last period end exactly where `right` starts.
+
+        Suppose that `right` is Thursday's period, and starts on Wednesday at 06:00. Wednesday's period then ends at
+        06:00 too. It is cut if the schedule now runs at 18:00, and stretched if it now runs at 03:00.
+        """
+        local_day = self._recurrence.local_date(right.since)
+        self._resolve_conflicts_with(right, local_day)
+        self._move_previous_period_to_tail()
+        # A hole may remain between the tail and `right`. It belongs to the date on which `right` starts. But if `right`
+        # is daily, its own date cannot have a second period, so the hole belongs to an earlier date.
+        hole_day = min(local_day, right.day - _DAY) if _is_daily(right) else local_day
+        # A hole on a new date gets a period of its own. Otherwise `_ending_at` stretches the last period over it.
+        tail = self._tail
+        if not tail or (tail[-1].nominal < right.since and tail[-1].day < hole_day):
+            day = max(hole_day, self._left.day) if self._left else hole_day  # dates must not go backwards
+            tail.append(_PeriodEnd(right.since, day))
+        self._tail = _ending_at(tail, right.since)
+
+    def _resolve_conflicts_with(self, right: Period, local_day: date) -> None:
+        """Resolve the conflicts of daily times with `right`, which starts on `local_day`, in two ways.
+
+        - A time is dropped if `right` already covers its date.
+        - An earlier date whose time falls within `right` joins the tail, where its period is then cut.
+        """
+        # Examine the dates around the start of `right`, and at most two days into it.
+        first_day = min(local_day, right.day)
+        last_day_inside = min(right.day - _DAY, local_day + 2 * _DAY)
+        last_day = max(local_day, last_day_inside)
+        for day, time in self._daily_times(first_day, last_day):
+            if day >= right.day and _is_daily(right):
+                self._regular_until = min(self._regular_until, time - 1)  # drops the time
+            elif time > right.since and _is_date_between(day, self._left, right):
+                self._tail.append(_PeriodEnd(time, day))
+
+    def _move_previous_period_to_tail(self) -> None:
+        """Move the last regular period, or else the last one of the head, because it may have to be stretched."""
+        time = self._recurrence.last_time(self._regular_after, self._regular_until)
+        if time > self._regular_after:
+            self._tail.insert(0, _PeriodEnd(time, self._recurrence.date_of(time)))
+            self._regular_until = time - 1
+        elif self._head:
+            self._tail.insert(0, self._head.pop())
+
+    def _daily_times(self, first: date, last: date) -> Iterator[tuple[date, int]]:
+        """Yield each date from `first` to `last` that has a daily time, with that time."""
+        if self._is_once:  # a one-time schedule has no daily times
+            return
+        for day in _dates(first, last):
+            time = _only_time(self._recurrence, day)
+            if time is not None:
+                yield day, time
+
+    def _last_end_up_to(self, instant: int) -> int:
+        """Return the end of the last regular period up to `instant`, or else where the regular periods start."""
+        time = self._recurrence.last_time(self._regular_after, min(instant, self._regular_until))
+        if time > self._regular_after:
+            return time
+        return self._head[-1].nominal if self._head else self._start
+
+    def _consecutive_periods(self, since: int, ends: Iterable[tuple[int, date]]) -> Iterator[Period]:
+        """Yield a period for each end and date in `ends`. They follow each other without holes from `since` on."""
+        for nominal, day in ends:
+            if nominal > since:
+                # The period may have had a run whose result was deleted. `_forgotten_until` is 0 if nothing was
+                # deleted, so `max` keeps that from counting as later than a `since` of `BEGINNING` (-1).
+                state = TimeState.UNKNOWN if self._forgotten_until > max(since, 0) else TimeState.MISSING
+                yield Period(since, nominal, day, self._recurrence, state)
+                since = nominal
 
 
 def _has_missed_date(left: Period, *, before: date) -> bool:

@@ -1,17 +1,10 @@
 """API routes for environments: deployment rules, history, rollbacks, and the commits that a deployment adds.
 
-Several environments can have one name, and differ in their scope. A scope is the name of the repository that owns the
-environment, `SHARED` if all repositories of the project share it, or `SUBMITTED` if no repository has used it yet.
-A request selects one with `?repository=`. Without that parameter, `repository` is "". `SHARED` is "" too, so comparing
-`repository` with `SHARED` tests whether the request names no repository.
+Several environments can have one name, and differ in their "scope", which is usually the repository that owns them. A
+request selects one with `?repository=`. Without that parameter, `repository` is "".
 
-These terms are used:
-
-- A "pause" holds deployments back. Its cause is a freeze by an admin, a rollback, a lost attempt, or the restore of the
-  cluster from a backup. Only an admin may end a freeze or the pause after a restore.
-- A "release" identifies what is deployed. Deployments of the same contents have the same release.
-- The "tests" of a deployment are the tasks that depend on it, up to the next deployment.
-- A "retirement" is a deployment that removes a preview environment.
+A "pause" holds deployments back. Its cause is a freeze by an admin, a rollback, a lost attempt, or the restore of the
+cluster from a backup. A "retirement" is a deployment that removes a preview environment.
 """
 
 from __future__ import annotations
@@ -19,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import shlex
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from sqlite3 import Row
@@ -43,13 +35,12 @@ from pistage.core.commands import (
 )
 from pistage.core.definition.document.findings import Finding
 from pistage.core.machine.environment_scopes import EnvironmentKey
+from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.model import State
 from pistage.core.partial_retry import kept_when_rolling_back
 from pistage.core.reason_sentences import paused_text
 from pistage.core.repositories.environments import (
     ENVIRONMENT_NAMES,
-    SHARED,
-    SUBMITTED,
     EnvironmentRule,
     PauseKind,
     is_environment_name,
@@ -61,6 +52,7 @@ from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers, run_response
 from pistage.master.api.idempotency import idempotency_key
 from pistage.master.api.pagination import paginated_response
+from pistage.master.api.repositories import rollback_targets
 from pistage.master.api.views.approver_warnings import unknown_approvers
 from pistage.master.api.views.branch_warnings import branch_warnings
 from pistage.master.api.views.runs import WhyWaiting
@@ -68,11 +60,12 @@ from pistage.master.planning.planner import finding_view
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
-from pistage.master.state.queries.repositories import deployment_queries, environment_queries, rollback_queries
+from pistage.master.state.queries.repositories import deployment_queries, environment_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Frozen
 
-_ONE: Final = "/api/v1/environments/{name}"
+_ENVIRONMENT_PATH: Final = "/api/v1/environments/{name}"
 _COMMITS_MAX: Final = 50
 _COMMITS_TIMEOUT_S: Final = 20.0
 
@@ -105,13 +98,13 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             cursor_of=environment_queries.cursor_of,
         )
 
-    @Route("GET", _ONE, Permission.VIEWER, By.READ, query="repository", answers={200: ShownEnvironment})
+    @Route("GET", _ENVIRONMENT_PATH, Permission.VIEWER, By.READ, query="repository", answers={200: ShownEnvironment})
     @summary("""Show an environment with its last 100 deployments, and what a rollback would deploy. In all routes of an
     environment, ?repository= selects one if several repositories use the name.""")
     async def show(self, request: web.Request) -> web.Response:
-        return await self._answer(request, _repository_in(request))
+        return await self._environment_response(request, _repository_in(request))
 
-    async def _answer(
+    async def _environment_response(
         self, request: web.Request, repository: str, rule: EnvironmentRule | None = None, weakenings: Iterable[str] = ()
     ) -> web.Response:
         """Respond with the environment, and with warnings about a new `rule` and the ways in which it is weaker."""
@@ -131,7 +124,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
     @Route(
         "PUT",
-        _ONE,
+        _ENVIRONMENT_PATH,
         Permission.ADMIN,
         By.LEADER,
         query="repository",
@@ -165,9 +158,9 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         weakenings = old_rule.weakenings(rule)  # one sentence for each way in which the new rule may allow more
         # The name alone may be ambiguous. Without `?repository=`, select the environment by a repository of its rule.
         shown_repository = repository or next(iter(rule.repositories), "")
-        return await self._answer(request, shown_repository, rule, weakenings)
+        return await self._environment_response(request, shown_repository, rule, weakenings)
 
-    @Route("DELETE", _ONE, Permission.ADMIN, By.LEADER, query="repository", answers={204: None})
+    @Route("DELETE", _ENVIRONMENT_PATH, Permission.ADMIN, By.LEADER, query="repository", answers={204: None})
     @summary("Delete an environment with its rule and history. 409 while a deployment to it is waiting or running.")
     async def delete(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
@@ -177,7 +170,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
     @Route(
         "PUT",
-        _ONE + "/freeze",
+        _ENVIRONMENT_PATH + "/freeze",
         Permission.ADMIN,
         By.LEADER,
         query="repository",
@@ -195,7 +188,14 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             )
         return await self._set_freeze(request, reason)
 
-    @Route("DELETE", _ONE + "/freeze", Permission.ADMIN, By.LEADER, query="repository", answers={200: ShownEnvironment})
+    @Route(
+        "DELETE",
+        _ENVIRONMENT_PATH + "/freeze",
+        Permission.ADMIN,
+        By.LEADER,
+        query="repository",
+        answers={200: ShownEnvironment},
+    )
     @summary("End a freeze. Other pauses remain.")
     async def unfreeze(self, request: web.Request) -> web.Response:
         return await self._set_freeze(request, "")
@@ -210,11 +210,11 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             owner=self.callers.owner_of(request),
         )
         await self.replica.propose(command)
-        return await self._answer(request, command.repository)
+        return await self._environment_response(request, command.repository)
 
     @Route(
         "POST",
-        _ONE + "/resume",
+        _ENVIRONMENT_PATH + "/resume",
         Permission.RUNNER,
         By.LEADER,
         query="repository",
@@ -241,13 +241,13 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         to_end = [kind for kind in pauses if kind in requested]
         if to_end:
             is_specific_request = bool(run_id or sent.kinds)
-            kinds = await self._permitted(request, to_end, needs_all=is_specific_request)
+            kinds = await self._pauses_caller_may_end(request, to_end, needs_all=is_specific_request)
             await self.replica.propose(
                 ResumeEnvironment(project=project, name=name, repository=repository, kinds=kinds, run_id=run_id)
             )
-        return await self._answer(request, repository)
+        return await self._environment_response(request, repository)
 
-    async def _permitted(
+    async def _pauses_caller_may_end(
         self, request: web.Request, kinds: Sequence[PauseKind], *, needs_all: bool
     ) -> tuple[PauseKind, ...]:
         """Return the `kinds` of pauses that the caller may end.
@@ -269,7 +269,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
     @Route(
         "POST",
-        _ONE + "/rollback",
+        _ENVIRONMENT_PATH + "/rollback",
         Permission.RUNNER,
         By.LEADER,
         query="repository",
@@ -321,9 +321,9 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             request_key=key,
             request_sha256=digest.hexdigest(),
         )
-        made = (await self.replica.propose(command)).value
-        status = 201 if made["is_new"] else 200
-        return await run_response(self.replica, str(made["run_id"]), self.why_waiting, status=status)
+        result = (await self.replica.propose(command)).value
+        status = 201 if result["is_new"] else 200
+        return await run_response(self.replica, str(result["run_id"]), self.why_waiting, status=status)
 
     @Route(
         "GET",
@@ -344,42 +344,58 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             key = EnvironmentKey(self.callers.project_of(request), deployment["environment"], deployment["scope"])
             current = await environment_queries.current(snapshot, *key)
             history = await deployment_queries.load_history(snapshot, key)
-            # `since` is the commit that this repository last deployed to the environment, or None.
-            since = next((one.commit for one in history if one.repository == deployment["repository"]), None)
+            commits_of_repository = (past.commit for past in history if past.repository == deployment["repository"])
+            deployed_commit = next(commits_of_repository, None)
             repository = await deployment_queries.repository_of(snapshot, deployment["repository_id"])
-        found = []
-        dropped = []
-        problem = ""
-        if deployment["is_retirement"]:
-            pass  # it removes the environment, and so deploys no commits
+        if deployment["is_retirement"]:  # it deploys no commits
+            comparison = _CommitComparison()
         elif repository is None:
-            problem = "the run does not belong to a repository"
+            comparison = _CommitComparison(problem="the run does not belong to a repository")
         else:
-            commit: str = deployment["commit_id"]
-            count = _COMMITS_MAX + 1  # one extra, for `has_more`
-            try:
-                async with asyncio.timeout(_COMMITS_TIMEOUT_S):
-                    commits = self.watcher.history_of(repository)  # `commits.log(a, b, …)` is like `git log a..b`
-                    if not since:  # the first deployment adds the whole history
-                        found = await commits.log(since, commit, count)
-                    elif deployment["is_rollback"]:  # list the commits that the rollback reverts
-                        found = await commits.log(commit, since, count)
-                    else:  # list the commits that are added, and the deployed commits that `commit` lacks
-                        found = await commits.log(since, commit, count)
-                        dropped = await commits.log(commit, since, _COMMITS_MAX)
-            except (PistageError, TimeoutError) as error:
-                problem = f"the repository cannot be read: {str(error) or 'timed out'}"
+            comparison = await _compare_commits(self.watcher, repository, deployment, deployed_commit)
         changes = DeploymentChanges(
             environment=deployment["environment"],
             current=environment_queries.optional_view(current),
             is_rollback=bool(deployment["is_rollback"]),
             is_retirement=bool(deployment["is_retirement"]),
-            commits=_commit_views(found[:_COMMITS_MAX]),
-            dropped=_commit_views(dropped),
-            has_more=len(found) > _COMMITS_MAX,
-            problem=problem,
+            commits=_commit_views(comparison.commits[:_COMMITS_MAX]),
+            dropped=_commit_views(comparison.dropped),
+            has_more=len(comparison.commits) > _COMMITS_MAX,
+            problem=comparison.problem,
         )
         return http.answer(changes)
+
+
+class _CommitComparison(Frozen):
+    """How a deployment differs from the deployed commit. Each entry is a commit's id, author and subject."""
+
+    commits: Sequence[tuple[str, str, str]] = ()  # the commits that it adds, or that a rollback reverts
+    dropped: Sequence[tuple[str, str, str]] = ()  # the deployed commits that it lacks
+    problem: str = ""  # why the lists are empty or incomplete
+
+
+async def _compare_commits(
+    watcher: Watcher, repository: StoredRepository, deployment: Row, deployed_commit: str | None
+) -> _CommitComparison:
+    """Compare a deployment with the commit that its repository last deployed to the environment, if there is one."""
+    new_commit: str = deployment["commit_id"]
+    count = _COMMITS_MAX + 1  # one extra, for `has_more`
+    commits: Sequence[tuple[str, str, str]] = ()
+    dropped: Sequence[tuple[str, str, str]] = ()
+    try:
+        async with asyncio.timeout(_COMMITS_TIMEOUT_S):
+            history = watcher.history_of(repository)  # `history.log(a, b, …)` is like `git log a..b`
+            if not deployed_commit:  # the first deployment adds the whole history
+                commits = await history.log(deployed_commit, new_commit, count)
+            elif deployment["is_rollback"]:
+                commits = await history.log(new_commit, deployed_commit, count)
+            else:
+                commits = await history.log(deployed_commit, new_commit, count)
+                dropped = await history.log(new_commit, deployed_commit, _COMMITS_MAX)
+    except (PistageError, TimeoutError) as error:
+        problem = f"the repository cannot be read: {str(error) or 'timed out'}"
+        return _CommitComparison(commits=commits, dropped=dropped, problem=problem)
+    return _CommitComparison(commits=commits, dropped=dropped)
 
 
 def _repository_in(request: web.Request) -> str:
@@ -425,83 +441,11 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
     """Return the deployment that a rollback should repeat. Raises PistageError if there is no eligible deployment."""
     environment = await environment_queries.named(snapshot, project, name, repository)
     rule = codec.from_json(EnvironmentRule, environment["rule"])
-    hint = "pistage environment show lists the successful deployments; select one with --to"
+    key = EnvironmentKey(project, name, environment["scope"])
     if run is None:
-        target = await _default_target(snapshot, EnvironmentKey(project, name, environment["scope"]), repository)
+        target = await rollback_targets.load_default(snapshot, key, repository)
     else:
-        run_id = await run_queries.resolve_run(snapshot, run, project)
-        target = await environment_queries.success_of(snapshot, name, run_id)
-    if target is None or target["scope"] != environment["scope"]:
-        if run is None:
-            of_repo = "" if repository in {SHARED, environment["scope"]} else f" of {repository[:200]}"
-            message = (
-                f"{name!r} has no earlier successful deployment of another release{of_repo} whose tests have passed"
-            )
-        else:
-            message = f"{run[:200]} has no successful deployment to {name!r}"
-        raise PistageError(Code.CONFLICT, message, hint=hint)
-    title = f"{target['pipeline']}#{target['number']}"
-    selects_repository = repository not in {SHARED, SUBMITTED}
-    if selects_repository and repository != target["repository"]:
-        raise PistageError(Code.CONFLICT, f"{title} is not a run of {repository[:200]}", hint=hint)
-    is_run_removed = not target["has_run"]
-    if is_run_removed:
-        raise PistageError(
-            Code.CONFLICT, f"the previous successful deployment is in run {title}, which was removed", hint=hint
-        )
-    _refuse_unless_rule_allows(rule, target, environment, name=name, title=title, hint=hint)
+        target = await rollback_targets.load_of_run(snapshot, key, run)
+    rollback_targets.refuse_unless_available(target, repository)
+    rollback_targets.refuse_unless_allowed(target, name, environment, rule)
     return target
-
-
-def _refuse_unless_rule_allows(
-    rule: EnvironmentRule, target: Row, environment: Row, *, name: str, title: str, hint: str
-) -> None:
-    """Raise PistageError `conflict` if the environment `name` no longer accepts the deployment `target`.
-
-    `title` names the deployment's run, and `hint` tells the user how to choose another one.
-    """
-    is_name_reused = rule.names_another(target["repository"], target["repository_id"])  # same name, but another id
-    if is_name_reused:
-        message = f"{title} may no longer deploy to {name!r}, because its repository was removed and added again"
-        raise PistageError(Code.CONFLICT, message, hint="push the commit that you want to deploy, such as a revert")
-    if rule.repositories:
-        is_allowed = rule.allows(target["repository_id"], target["ref"] or "")
-        allowed = rule.text
-    else:
-        # Without a rule, deployments from a default branch are "protected". Once the environment has had one, only
-        # protected deployments may be repeated. `home_id` is the repository of the last one, or None before the first.
-        is_allowed = target["is_protected"] or environment["home_id"] is None
-        allowed = "a default branch"
-    if not is_allowed:  # fail here, because a deployment that is rejected later would mark its commit as failed
-        message = f"{title} may no longer deploy to {name!r}, which is for {allowed}"
-        raise PistageError(Code.CONFLICT, message, hint=f"{hint}, or allow its ref with pistage environment set")
-
-
-async def _default_target(snapshot: Snapshot, key: EnvironmentKey, repository: str) -> Row | None:
-    """Return the deployment that a rollback without `--to` repeats, or None if there is no earlier release.
-
-    A part of an environment is what one task of one repository deploys. If the request could mean several parts, this
-    raises a PistageError whose hint gives the command that rolls back each.
-    """
-    parts = await rollback_queries.load_parts(snapshot, key, repository)
-    if not parts:
-        return None
-    if len(parts) == 1:
-        return await environment_queries.target_of(snapshot, key.name, parts[0])
-    counts = Counter(part.latest.repository for part in parts)
-    choices = []
-    for part in parts:
-        its_repository = part.latest.repository
-        words = ["pistage", "environment", "rollback", key.name]
-        if its_repository:
-            words += ["--repo", its_repository]
-        task = f"task {part.latest.task!r} of {its_repository or ''}{part.latest.file}"
-        if its_repository and counts[its_repository] == 1:  # `--repo` is enough to select this part
-            choices.append(f"for {its_repository}: `{shlex.join(words)}`")
-        elif target := await environment_queries.target_of(snapshot, key.name, part):
-            words += ["--to", f"{target['pipeline']}#{target['number']}"]
-            choices.append(f"for {task}: `{shlex.join(words)}`")
-        else:
-            choices.append(f"{task} has no earlier good release")
-    message = f"several {'repositories' if len(counts) > 1 else 'tasks'} deploy to {key.name!r}; name one to roll back"
-    raise PistageError(Code.CONFLICT, message, hint="; ".join(choices))

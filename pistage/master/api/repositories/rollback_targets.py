@@ -1,0 +1,117 @@
+"""Finds and checks the "target" of a rollback: the earlier deployment that the rollback repeats.
+
+A "release" identifies what is deployed. The user either names a run with `--to`, or gets the last successful
+deployment of another release whose "tests" have passed. Those are the tasks that depend on the deployment.
+
+`repository` is the request's `?repository=`. It is `SHARED`, which is "", if the request names no repository. Every
+function raises PistageError `conflict` if there is no usable target.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from collections.abc import Sequence
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core.machine.environment_scopes import EnvironmentKey
+from pistage.core.repositories.environments import (
+    SHARED,
+    SUBMITTED,
+    EnvironmentRule,
+)
+from pistage.errors import Code, PistageError
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import run_queries
+from pistage.master.state.queries.repositories import environment_queries, rollback_queries
+
+_CHOOSE_HINT: Final = "pistage environment show lists the successful deployments; select one with --to"
+
+
+async def load_default(snapshot: Snapshot, key: EnvironmentKey, repository: str) -> Row:
+    """Return the target of a rollback without `--to`.
+
+    A "part" of an environment is what one task of one repository deploys. The request must mean a single part.
+    """
+    parts = await rollback_queries.load_parts(snapshot, key, repository)
+    if len(parts) > 1:
+        raise await _ambiguity_error(snapshot, key.name, parts)
+    target = await environment_queries.target_of(snapshot, key.name, parts[0]) if parts else None
+    if target is None or target["scope"] != key.scope:
+        of_repo = "" if repository in {SHARED, key.scope} else f" of {repository[:200]}"
+        message = (
+            f"{key.name!r} has no earlier successful deployment of another release{of_repo} whose tests have passed"
+        )
+        raise PistageError(Code.CONFLICT, message, hint=_CHOOSE_HINT)
+    return target
+
+
+async def load_of_run(snapshot: Snapshot, key: EnvironmentKey, run: str) -> Row:
+    """Return the target of a rollback with `--to RUN`."""
+    run_id = await run_queries.resolve_run(snapshot, run, key.project)
+    target = await environment_queries.success_of(snapshot, key.name, run_id)
+    if target is None or target["scope"] != key.scope:
+        raise PistageError(
+            Code.CONFLICT, f"{run[:200]} has no successful deployment to {key.name!r}", hint=_CHOOSE_HINT
+        )
+    return target
+
+
+def refuse_unless_available(target: Row, repository: str) -> None:
+    """Check that the target belongs to the requested repository, and that its run still exists."""
+    names_repository = repository not in {SHARED, SUBMITTED}
+    if names_repository and repository != target["repository"]:
+        raise PistageError(Code.CONFLICT, f"{_title_of(target)} is not a run of {repository[:200]}", hint=_CHOOSE_HINT)
+    if not target["has_run"]:
+        message = f"the previous successful deployment is in run {_title_of(target)}, which was removed"
+        raise PistageError(Code.CONFLICT, message, hint=_CHOOSE_HINT)
+
+
+def refuse_unless_allowed(target: Row, name: str, environment: Row, rule: EnvironmentRule) -> None:
+    """Check that the environment `name`, whose rule may have changed, still accepts the target."""
+    title = _title_of(target)
+    is_name_reused = rule.names_another(target["repository"], target["repository_id"])  # same name, but another id
+    if is_name_reused:
+        message = f"{title} may no longer deploy to {name!r}, because its repository was removed and added again"
+        raise PistageError(Code.CONFLICT, message, hint="push the commit that you want to deploy, such as a revert")
+    if rule.repositories:
+        is_allowed = rule.allows(target["repository_id"], target["ref"] or "")
+        allowed = rule.text
+    else:
+        # Without a rule, deployments from a default branch are "protected". Once the environment has had one, only
+        # protected deployments may be repeated. `home_id` is the repository of the last one, or None before the first.
+        is_allowed = target["is_protected"] or environment["home_id"] is None
+        allowed = "a default branch"
+    if not is_allowed:  # fail here, because a deployment that is rejected later would mark its commit as failed
+        message = f"{title} may no longer deploy to {name!r}, which is for {allowed}"
+        raise PistageError(
+            Code.CONFLICT, message, hint=f"{_CHOOSE_HINT}, or allow its ref with pistage environment set"
+        )
+
+
+async def _ambiguity_error(
+    snapshot: Snapshot, name: str, parts: Sequence[rollback_queries.EnvironmentPart]
+) -> PistageError:
+    """Build the error for a request that could mean several parts. Its hint has the command that rolls back each."""
+    counts = Counter(part.latest.repository for part in parts)
+    choices = []
+    for part in parts:
+        repository = part.latest.repository
+        words = ["pistage", "environment", "rollback", name]
+        if repository:
+            words += ["--repo", repository]
+        task = f"task {part.latest.task!r} of {repository or ''}{part.latest.file}"
+        if repository and counts[repository] == 1:  # `--repo` is enough to select this part
+            choices.append(f"for {repository}: `{shlex.join(words)}`")
+        elif target := await environment_queries.target_of(snapshot, name, part):
+            words += ["--to", _title_of(target)]
+            choices.append(f"for {task}: `{shlex.join(words)}`")
+        else:
+            choices.append(f"{task} has no earlier good release")
+    message = f"several {'repositories' if len(counts) > 1 else 'tasks'} deploy to {name!r}; name one to roll back"
+    return PistageError(Code.CONFLICT, message, hint="; ".join(choices))
+
+
+def _title_of(target: Row) -> str:
+    return f"{target['pipeline']}#{target['number']}"

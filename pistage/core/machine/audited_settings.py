@@ -4,9 +4,14 @@ The settings are read from the tables, so an entry shows what actually changed, 
 settings listed here are recorded, which keeps secret values out of the audit log. A test fails if a command, column or
 field has not been classified.
 
-`ROWS_OF` says which rows a command may change, and `SHOWN` which of their values are recorded. A setting is named after
-its column or JSON field, with the row's label from `_LABELS` in front. For example, a new role in the project `web`
-gives the details `before.web.role` and `after.web.role`.
+Three tables describe what to read. Take the command `PutMember(user="ada", project="web", …)`:
+
+1. `ROWS_OF` gives the rows that it may change: "member WHERE user = {user} AND project = {project}".
+2. `SHOWN` gives the audited columns of the table `member`: "role".
+3. `_LABELS` gives the label of each such row, here its project: "web".
+
+`settings_of` then returns `{"web.role": "viewer"}`, for example. It is called before and after the command, and
+`changes_between` turns the difference into the details `before.web.role` and `after.web.role`.
 """
 
 from __future__ import annotations
@@ -17,7 +22,7 @@ import sqlite3
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from pistage.core import commands as c
 from pistage.core.notices import redacted_url
@@ -28,7 +33,8 @@ BEFORE = "before."
 AFTER = "after."
 
 #: The audited settings of each table: column names, or `column.field` for a field of a JSON column. Each value is one
-#: list of names, separated by whitespace. Where it is joined from several strings, the division has no meaning.
+#: list of names, separated by whitespace. Some are joined from several strings only because a test compares the
+#: literals with those of earlier releases.
 #:
 #: Some names need an explanation:
 #: - `known_by` lists the users who have seen a token, or who created the token that set an object up.
@@ -77,8 +83,8 @@ _LABELS: Final = {
     "suspension": "'suspension ' || repository_id || ' ' || branch",
     "branch_suspension": "'suspension ' || repository_id || ' ' || branch",
 }
-_NAMED: Final = "WHERE project = {project} AND name = {name}"
-_OF_SUBJECT: Final = "WHERE user = (SELECT name FROM user WHERE subject = {subject})"
+_BY_PROJECT_AND_NAME: Final = "WHERE project = {project} AND name = {name}"
+_BY_SSO_SUBJECT: Final = "WHERE user = (SELECT name FROM user WHERE subject = {subject})"
 #: Maps kinds of commands to the rows that they may change. Each string is the part of a query after FROM. In it,
 #: `{name}` stands for the command's field `name`; an f-string has to write that as `{{name}}`. If several rows have the
 #: same label, the last one is recorded, so an ORDER BY decides which one that is.
@@ -89,7 +95,11 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
         "linked_account WHERE user = {name}",
     ),
     (c.RenameUser,): ("user WHERE name IN ({name}, {new_name})",),
-    (c.SyncSsoUser,): ("user WHERE subject = {subject}", f"member {_OF_SUBJECT}", f"linked_account {_OF_SUBJECT}"),
+    (c.SyncSsoUser,): (
+        "user WHERE subject = {subject}",
+        f"member {_BY_SSO_SUBJECT}",
+        f"linked_account {_BY_SSO_SUBJECT}",
+    ),
     (c.LinkAccount, c.UnlinkAccount): ("user WHERE name = {user}", "linked_account WHERE user = {user}"),
     (c.PutMember, c.RemoveMember): ("member WHERE user = {user} AND project = {project}",),
     (c.CreateToken, c.RevokeToken): ("token WHERE id = {id}",),
@@ -101,22 +111,24 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
         " (SELECT id FROM repository WHERE project = {secret.project}) ORDER BY renewed_at",
     ),
     (c.RenewBranch,): ("branch_suspension WHERE repository_id = {repository_id} AND branch = {branch} ORDER BY at",),
-    (c.DeleteSecret,): (f"secret {_NAMED}",),
-    (c.PutAction, c.AcceptAction, c.DeleteAction): (f"action {_NAMED} ORDER BY version DESC LIMIT 1",),
+    (c.DeleteSecret,): (f"secret {_BY_PROJECT_AND_NAME}",),
+    (c.PutAction, c.AcceptAction, c.DeleteAction): (f"action {_BY_PROJECT_AND_NAME} ORDER BY version DESC LIMIT 1",),
     (c.PutQueue,): ("queue WHERE name = {queue.name}",),
     (c.DeleteQueue,): ("queue WHERE name = {name}",),
-    (c.PutRetention, c.DeleteRetention): (f"retention {_NAMED}",),
+    (c.PutRetention, c.DeleteRetention): (f"retention {_BY_PROJECT_AND_NAME}",),
     (c.PutSchedules,): ("schedule WHERE project = {project} AND definition = {definition}",),
-    (c.DeleteSchedule, c.EnableSchedule): (f"schedule {_NAMED}",),
-    (c.PutWebhook, c.DeleteWebhook): (f"webhook {_NAMED}",),
+    (c.DeleteSchedule, c.EnableSchedule): (f"schedule {_BY_PROJECT_AND_NAME}",),
+    (c.PutWebhook, c.DeleteWebhook): (f"webhook {_BY_PROJECT_AND_NAME}",),
     (c.PutAfter, c.DeleteAfter): ("after_rule WHERE project = {project} AND definition = {definition}",),
-    (c.PutReceiver, c.DeleteReceiver): (f"receiver {_NAMED}",),
-    (c.PutEnvironment, c.DeleteEnvironment, c.FreezeEnvironment, c.ResumeEnvironment): (f"environment {_NAMED}",),
-    (c.PutForge, c.DeleteForge): (f"forge {_NAMED}",),
-    (c.PutRepository, c.ChangeRepository, c.DeleteRepository): (f"repository {_NAMED}",),
+    (c.PutReceiver, c.DeleteReceiver): (f"receiver {_BY_PROJECT_AND_NAME}",),
+    (c.PutEnvironment, c.DeleteEnvironment, c.FreezeEnvironment, c.ResumeEnvironment): (
+        f"environment {_BY_PROJECT_AND_NAME}",
+    ),
+    (c.PutForge, c.DeleteForge): (f"forge {_BY_PROJECT_AND_NAME}",),
+    (c.PutRepository, c.ChangeRepository, c.DeleteRepository): (f"repository {_BY_PROJECT_AND_NAME}",),
     (c.TakeOver,): (
-        f"repository {_NAMED} AND {{owned_kind}} = 'repository'",
-        f"schedule {_NAMED} AND {{owned_kind}} = 'schedule'",
+        f"repository {_BY_PROJECT_AND_NAME} AND {{owned_kind}} = 'repository'",
+        f"schedule {_BY_PROJECT_AND_NAME} AND {{owned_kind}} = 'schedule'",
         "after_rule WHERE project = {project} AND definition = {name} AND {owned_kind} = 'after'",
     ),
     (c.RegisterAgent,): ("agent WHERE id = {info.id}",),
@@ -127,28 +139,18 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
 }
 #: `_ROWS` with one entry for each kind of command.
 ROWS_OF: Final = {kind: rows for kinds, rows in _ROWS.items() for kind in kinds}
-_FIELD: Final = re.compile(r"\{([\w.]+)\}")
+_PLACEHOLDER: Final = re.compile(r"\{([\w.]+)\}")
 #: The prefixes of boolean columns, which SQLite stores as 0 or 1.
-_FLAGS: Final = ("is_", "uses_", "has_", "allows_")
+_BOOLEAN_PREFIXES: Final = ("is_", "uses_", "has_", "allows_")
 _CHARS_MAX: Final = 2_000
 
 
 def settings_of(db: sqlite3.Connection, command: c.Command) -> Settings:
     """Return the current values of the settings that a command may change."""
-    found: Settings = {}
+    settings: Settings = {}
     for rows in ROWS_OF.get(type(command), ()):
-        # For example, `rows` is "queue WHERE name = {name}". The query is then
-        # "SELECT '', priority, run_limit, … FROM queue WHERE name = ?", whose first column is the row's label.
-        table = rows.partition(" ")[0]
-        paths = [_column_and_field(path) for path in SHOWN[table].split()]
-        columns = ", ".join((_LABELS.get(table, "''"), *(column for column, _ in paths)))
-        # Each `{name}` becomes an SQL parameter, whose value is that field of the command.
-        parameters = [attrgetter(name)(command) for name in _FIELD.findall(rows)]
-        for label, *values in db.execute(f"SELECT {columns} FROM {_FIELD.sub('?', rows)}", parameters).fetchall():
-            prefix = label + "." if label else label  # `label` is "" for a table without labels
-            for (column, field), value in zip(paths, values, strict=True):
-                found[f"{prefix}{field or column}"] = _read(table, column, field, value)
-    return found
+        settings.update(_read_rows(db, rows, command))
+    return settings
 
 
 def changes_between(before: Settings, after: Settings) -> Iterator[tuple[str, str | int | bool]]:
@@ -159,17 +161,15 @@ def changes_between(before: Settings, after: Settings) -> Iterator[tuple[str, st
     for name in sorted(before.keys() | after.keys()):
         if before.get(name) == after.get(name):
             continue
-        value_by_side: Settings = {}
-        if name in before:
-            value_by_side[BEFORE] = before[name]
-        if name in after:
-            value_by_side[AFTER] = after[name]
-        is_added_or_removed = len(value_by_side) == 1
-        if is_added_or_removed and all(map(_is_empty, value_by_side.values())):
+        old = {BEFORE: before[name]} if name in before else {}
+        new = {AFTER: after[name]} if name in after else {}
+        value_by_prefix = old | new
+        is_added_or_removed = not (old and new)
+        if is_added_or_removed and all(map(_is_empty, value_by_prefix.values())):
             continue
         # A name can include a label that a user chose, such as a branch, so it is made printable like a value.
-        for side, value in value_by_side.items():
-            yield side + str(detail_of(name)), detail_of(value)
+        for prefix, value in value_by_prefix.items():
+            yield prefix + str(detail_of(name)), detail_of(value)
 
 
 def merged(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
@@ -195,18 +195,43 @@ def detail_of(value: Any) -> str | int | bool:
     return text if len(text) <= _CHARS_MAX else text[: _CHARS_MAX - 1] + "…"
 
 
-def _column_and_field(path: str) -> tuple[str, str]:
-    """Split an entry of `SHOWN`. The field is "" for a plain column."""
-    column, _, field = path.partition(".")
-    return column, field
+class _Setting(NamedTuple):
+    """One name in `SHOWN`, with its table."""
+
+    table: str
+    column: str
+    field: str  # the field of a JSON column, or "" for a plain column
 
 
-def _read(table: str, column: str, field: str, value: Any) -> Any:
-    """Return the setting in a column's `value`, or in its JSON `field` if one is named."""
+def _read_rows(db: sqlite3.Connection, rows: str, command: c.Command) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each audited setting in `rows`, which is a string from `ROWS_OF`.
+
+    For "queue WHERE name = {name}", the query is "SELECT '', priority, run_limit, … FROM queue WHERE name = ?". Its
+    first column is the row's label, and its parameter is `command.name`.
+    """
+    table = rows.partition(" ")[0]
+    settings = [_setting_of(table, name) for name in SHOWN[table].split()]
+    columns = ", ".join((_LABELS.get(table, "''"), *(setting.column for setting in settings)))
+    sql = f"SELECT {columns} FROM {_PLACEHOLDER.sub('?', rows)}"
+    parameters = [attrgetter(name)(command) for name in _PLACEHOLDER.findall(rows)]
+    for label, *values in db.execute(sql, parameters).fetchall():
+        prefix = label + "." if label else label  # `label` is "" for a table without labels
+        for setting, value in zip(settings, values, strict=True):
+            yield f"{prefix}{setting.field or setting.column}", _decode(setting, value)
+
+
+def _setting_of(table: str, name: str) -> _Setting:
+    column, _, field = name.partition(".")
+    return _Setting(table, column, field)
+
+
+def _decode(setting: _Setting, column_value: Any) -> Any:
+    """Return the value of a setting, given that of its column."""
+    table, column, field = setting
     if not field:
-        return bool(value) if column.startswith(_FLAGS) else value
+        return bool(column_value) if column.startswith(_BOOLEAN_PREFIXES) else column_value
     with suppress(ValueError, AttributeError):  # a corrupt row must not crash every master
-        value = json.loads(value).get(field)
+        value = json.loads(column_value).get(field)
         # Older masters omit an empty list here. [] counts as missing, so that the difference is not seen as a change.
         if (table, field) == ("forge", "followed"):
             return value or None

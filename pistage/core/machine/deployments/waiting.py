@@ -1,17 +1,18 @@
 """Holds deployments back, and asks the leader for a new verdict whenever their situation changes.
 
-A "verdict" is the leader's decision whether a deployment may take its environment's lock and run. `is_stale = 1` asks
-for a new verdict, in any of the waiting states below. A verdict may cancel a deployment as "superseded" by another one.
-`age` orders deployments by their creation, so a lower value is an older deployment.
-An environment's `fence` changes whenever its history or rule does. A task's `key.id` is its run's id and its position.
+Only one deployment at a time holds an environment's lock. A "verdict" is the leader's decision whether a deployment may
+take it, or is cancelled because another one has "superseded" it. Setting `is_stale = 1` asks for a new verdict.
 
 A deployment is `planned` while its task waits for other tasks, and `running` once it holds the lock. In between, it is
-in one of the `WAITING` states. It then waits for a verdict (`due`), for an admin to confirm the order of deployments
-(`confirming`), for its task's approval (`asking`) or for the lock (`queued`).
+in one of the `WAITING` states:
 
-Each repository can have its own `production`, so an environment is identified by its project, name and "scope". The
-scope is usually the name of the repository that owns it. In SQL, `HERE` selects the deployments to the environment in
-?1 to ?3, and `OF_DEPLOYMENT` selects a deployment's environment.
+- `due`: it waits for a verdict.
+- `confirming`: it waits for an admin to confirm the order of deployments.
+- `asking`: it waits for its task's approval.
+- `queued`: it waits for the lock.
+
+A deployment's key is that of its task: the run's id and the task's position. An environment's key is its project, name
+and "scope", which is usually the repository that owns it. A lower `age` means an older deployment.
 """
 
 from __future__ import annotations
@@ -29,48 +30,6 @@ from pistage.core.repositories.environments import DeploymentState
 
 _STATE: Final = "SELECT state FROM deployment WHERE run_id = ? AND position = ?"
 _MAKE_DUE: Final = "UPDATE deployment SET state = 'due', is_stale = 1 WHERE run_id = ? AND position = ?"
-# Records an approval of the deployment at run ?1 and position ?2.
-# - `approved_by` is copied from the approval.
-# - `confirmed_fence` stays as it is, unless an admin has confirmed the order of deployments. It then gets the
-#   environment's current fence, which identifies the history that the admin has confirmed.
-_CONFIRM: Final = f"""
-UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_id = ?1 AND position = ?2),
-  confirmed_fence = IIF(state != 'confirming', confirmed_fence, (
-    SELECT fence FROM environment WHERE {OF_DEPLOYMENT}))
-WHERE run_id = ?1 AND position = ?2
-"""
-# Asks for a new verdict on an environment's waiting deployments. The parameters are:
-# - ?1 to ?3: the environment's project, name and scope
-# - ?4: the age of the deployment that holds the lock
-# - ?5: whether queued rollbacks are always included
-# The last line has three alternatives:
-# 1. The deployment waits for something other than the lock.
-# 2. It waits for the lock and is older than the holder, which may supersede it. Newer ones are checked in their turn.
-# 3. `is_rollback AND ?5`: it is a rollback, which repeats an earlier deployment and can be superseded by other rules.
-_COMPARE_AGAIN: Final = f"""
-UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING}
-AND (state != 'queued' OR age < ?4 OR is_rollback AND ?5)
-"""
-# Selects the deployment that an attempt belongs to, if the step that has just started is its first. A matrix job
-# belongs to the deployment of its matrix, `leg_of`.
-_OF_ATTEMPT: Final = """
-SELECT project, environment, scope, age FROM attempt JOIN task USING (run_id, position)
-JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
-WHERE attempt.id = ? AND (SELECT COUNT(*) FROM step WHERE attempt_id = attempt.id AND started_at IS NOT NULL) = 1
-"""
-# After a restore from a backup, it is unknown what each environment runs. These statements therefore:
-# 1. Pause every environment (`is_known = 0`), which holds its deployments until a person resumes it.
-# 2. Withdraw the permissions to pass the pause of an earlier restore. `allowed` lists the pauses that may be passed.
-# 3. Delete the approvals of the waiting deployments.
-# 4. Ask for a new verdict on those deployments.
-_AFTER_RESTORE: Final = (
-    "UPDATE environment SET is_known = 0",
-    "UPDATE deployment SET allowed = replace(allowed, 'restore', '') WHERE instr(allowed, 'restore')",
-    f"""DELETE FROM approval WHERE (run_id, position) IN (
-          SELECT run_id, position FROM deployment WHERE state IN {WAITING})""",
-    f"""UPDATE deployment SET state = 'due', is_stale = 1, approved_by = NULL, confirmed_fence = NULL
-        WHERE state IN {WAITING}""",
-)
 
 
 def hold_back(tx: Transaction, key: TaskKey) -> bool:
@@ -84,11 +43,23 @@ def hold_back(tx: Transaction, key: TaskKey) -> bool:
     if state == DeploymentState.PLANNED:
         # Choose the scope. The repository may adopt an environment whose owner is gone, for example after a rename.
         environment_scopes.assign(tx, key.id, may_adopt=True)
-        _ask_leader(tx, key)
+        _request_verdict(tx, key)
     # Tasks that test a deployment can keep its lock after it has finished. This task's progress may have released such
     # a lock, even if the task does not deploy. So wake the leader if the run has such tests.
     deployment_tests.note_progress(tx, key.run_id)
     return state is not None and state != DeploymentState.RUNNING
+
+
+# Records an approval of the deployment at run ?1 and position ?2.
+# - `approved_by` is copied from the approval.
+# - `confirmed_fence` stays as it is, unless an admin has confirmed the order of deployments. It then gets the
+#   environment's current `fence`, a version that changes with the environment's history and rule.
+_RECORD_APPROVAL: Final = f"""
+UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_id = ?1 AND position = ?2),
+  confirmed_fence = IIF(state != 'confirming', confirmed_fence, (
+    SELECT fence FROM environment WHERE {OF_DEPLOYMENT}))
+WHERE run_id = ?1 AND position = ?2
+"""
 
 
 def note_approval(tx: Transaction, key: TaskKey) -> bool:
@@ -102,10 +73,10 @@ def note_approval(tx: Transaction, key: TaskKey) -> bool:
     """
     if (row := tx.db.execute(_STATE, key.id).fetchone()) is None:
         return False
-    tx.db.execute(_CONFIRM, key.id)
+    tx.db.execute(_RECORD_APPROVAL, key.id)
     if row[0] == DeploymentState.CONFIRMING:
         tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
-    _ask_leader(tx, key)
+    _request_verdict(tx, key)
     return True
 
 
@@ -117,22 +88,58 @@ def set_wait_reason(tx: Transaction, key: TaskKey, reason: Reason | str) -> bool
     return tx.db.execute(sql, (run_id, position, stored_reason(tx, reason))).rowcount > 0
 
 
+# Asks for a new verdict on an environment's waiting deployments. The parameters are:
+# - ?1 to ?3: the environment's project, name and scope, by which `HERE` selects its deployments
+# - ?4: the age of the deployment that holds the lock
+# - ?5: whether queued rollbacks are always included
+# The last line has three alternatives:
+# 1. The deployment waits for something other than the lock.
+# 2. It waits for the lock and is older than the holder, which may supersede it. Newer ones are checked in their turn.
+# 3. `is_rollback AND ?5`: it is a rollback, which repeats an earlier deployment and can be superseded by other rules.
+_MARK_STALE: Final = f"""
+UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING}
+AND (state != 'queued' OR age < ?4 OR is_rollback AND ?5)
+"""
+
+
 def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:
     """Ask the leader to check which waiting deployments are superseded by the one that holds the environment's lock.
 
     `place` is the environment's project, name and scope, and `age` is that of the lock's holder.
     """
-    includes_rollbacks = _are_all_masters_recent(tx)
-    marked_count = tx.db.execute(_COMPARE_AGAIN, (*place, age, includes_rollbacks)).rowcount
+    includes_rollbacks = _all_masters_have_scopes(tx)
+    marked_count = tx.db.execute(_MARK_STALE, (*place, age, includes_rollbacks)).rowcount
     tx.has_due_tasks |= marked_count > 0
+
+
+# Selects the deployment that an attempt belongs to, if the step that has just started is its first. A matrix job
+# belongs to the deployment of its matrix, `leg_of`.
+_DEPLOYMENT_AT_FIRST_STEP: Final = """
+SELECT project, environment, scope, age FROM attempt JOIN task USING (run_id, position)
+JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
+WHERE attempt.id = ? AND (SELECT COUNT(*) FROM step WHERE attempt_id = attempt.id AND started_at IS NOT NULL) = 1
+"""
 
 
 def note_step(tx: Transaction, attempt_id: str) -> None:
     """Record that a step has started. The first step of a deployment supersedes the older deployments."""
-    row = tx.db.execute(_OF_ATTEMPT, (attempt_id,)).fetchone()
-    if row and _are_all_masters_recent(tx):
+    row = tx.db.execute(_DEPLOYMENT_AT_FIRST_STEP, (attempt_id,)).fetchone()
+    if row and _all_masters_have_scopes(tx):
         project, environment, scope, age = row
         compare_again(tx, (project, environment, scope), age)
+
+
+_AFTER_RESTORE: Final = (
+    # Pause every environment, which holds its deployments until a person resumes it.
+    "UPDATE environment SET is_known = 0",
+    # Withdraw the permissions to pass the pause of an earlier restore. `allowed` lists the pauses that may be passed.
+    "UPDATE deployment SET allowed = replace(allowed, 'restore', '') WHERE instr(allowed, 'restore')",
+    # Make the waiting deployments start over: without their approvals, and with a new verdict.
+    f"""DELETE FROM approval WHERE (run_id, position) IN (
+          SELECT run_id, position FROM deployment WHERE state IN {WAITING})""",
+    f"""UPDATE deployment SET state = 'due', is_stale = 1, approved_by = NULL, confirmed_fence = NULL
+        WHERE state IN {WAITING}""",
+)
 
 
 def mark_history_unknown(tx: Transaction) -> list[str]:
@@ -150,7 +157,7 @@ def mark_history_unknown(tx: Transaction) -> list[str]:
     return [run_id for (run_id,) in rows]
 
 
-def _are_all_masters_recent(tx: Transaction) -> bool:
+def _all_masters_have_scopes(tx: Transaction) -> bool:
     """Return whether all masters run at least the release that added scopes.
 
     All masters must compute the same state, so behavior that came with that release stays off until then.
@@ -158,7 +165,7 @@ def _are_all_masters_recent(tx: Transaction) -> bool:
     return environment_scopes.is_scoped(tx.db)
 
 
-def _ask_leader(tx: Transaction, key: TaskKey) -> None:
+def _request_verdict(tx: Transaction, key: TaskKey) -> None:
     tx.db.execute(_MAKE_DUE, key.id)
     set_wait_reason(tx, key, ReasonCode.ORDER_PENDING.of())
     tx.has_due_tasks = True

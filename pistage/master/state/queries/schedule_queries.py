@@ -1,36 +1,35 @@
 """Queries for cron schedules, their past occurrences and their backfills.
 
-`nominal` is a scheduled time, and a backfill is a request to run a schedule for past dates. The table `fire` records
-what happened when a schedule was due, and `time_result` has the latest run of each scheduled time with its result.
-Results up to a schedule's `forgotten_until` may have been deleted. `retimed_at` is when its cron expression or time
-zone last changed.
+An "occurrence" is one scheduled time, which the tables call `nominal`. A backfill is a request to run a schedule for
+past dates. The table `fire` records what happened when a schedule was due, and `time_result` has the latest run of each
+occurrence with its result. Results up to a schedule's `forgotten_until` may have been deleted.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from datetime import date, timedelta
 from sqlite3 import Row
 from typing import Any, Final
 
 from pistage.core import codec
 from pistage.core.cron import Schedule
-from pistage.core.cron.backfills import Backfill, TimeState
+from pistage.core.cron.backfills import Backfill
 from pistage.core.cron.days import FIRST_DAY
-from pistage.core.cron.timeline import BEGINNING, DRIFT_MS, END, Period, Recurrence, Timeline, inferred_period
+from pistage.core.cron.timeline import BEGINNING, DRIFT_MS, END, Recurrence, Timeline
 from pistage.core.machine.schedule_history.backfill_rows import BACKFILL, backfill_in
 from pistage.core.repositories.commits import Commit, StoredCommit
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import timeline_queries
 from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
 END_OF_TIME: Final = 1 << 62  # later than any scheduled time, but still a valid SQLite integer
-_READ_AT_ONCE: Final = 1_000
+_PAGE_ROWS: Final = 1_000
 
 
 class EnabledSchedule(Frozen, kw_only=False):
@@ -59,25 +58,36 @@ class DueBackfill(Frozen, kw_only=False):
     schedule: Schedule
 
 
+_ENABLED: Final = """
+SELECT id, project, name, fence, decided_until, spec, action, start_node, sha256, file, repository_id FROM schedule
+WHERE is_enabled = 1
+"""
+
+
 async def enabled(snapshot: Snapshot) -> list[EnabledSchedule]:
     """Return all schedules that are not paused."""
-    found: list[EnabledSchedule] = []
+    active: list[EnabledSchedule] = []
     last_id = ""  # sorts before every id
-    while rows := await snapshot.rows(f"{_ENABLED} AND id > ? ORDER BY id LIMIT {_READ_AT_ONCE}", (last_id,)):
-        found.extend(_readable(rows))
+    while rows := await snapshot.rows(f"{_ENABLED} AND id > ? ORDER BY id LIMIT {_PAGE_ROWS}", (last_id,)):
+        active.extend(_decode_schedules(rows))
         last_id = rows[-1]["id"]
-    return found
+    return active
 
 
 async def enabled_among(snapshot: Snapshot, schedule_ids: Collection[str]) -> list[EnabledSchedule]:
     """Return the schedules with these ids that exist and are not paused."""
     sql = f"{_ENABLED} AND id IN (SELECT value FROM json_each(?))"
-    return list(_readable(await snapshot.rows(sql, (json.dumps(sorted(schedule_ids)),))))
+    return list(_decode_schedules(await snapshot.rows(sql, (json.dumps(sorted(schedule_ids)),))))
 
 
 async def source_of(snapshot: Snapshot, schedule_id: str) -> str:
     """Return the pipeline file that a schedule runs, or "" if it runs an action or was deleted."""
     return str(await snapshot.value("SELECT source FROM schedule WHERE id = ?", (schedule_id,)) or "")
+
+
+_COMMIT: Final = """
+SELECT scheduled_commit.spec, schedule.file FROM schedule JOIN scheduled_commit USING (repository_id) WHERE id = ?
+"""
 
 
 async def commit_of(snapshot: Snapshot, schedule_id: str) -> Commit | None:
@@ -87,6 +97,12 @@ async def commit_of(snapshot: Snapshot, schedule_id: str) -> Commit | None:
         return None
     stored: StoredCommit = codec.from_json(StoredCommit, row["spec"])
     return stored.for_file(row["file"])
+
+
+_REPOSITORY: Final = """
+SELECT repository.id, repository.name, is_lost, problem FROM schedule JOIN repository ON repository.id = repository_id
+WHERE schedule.id = ?
+"""
 
 
 async def repository_of(snapshot: Snapshot, schedule_id: str) -> Row | None:
@@ -103,42 +119,26 @@ async def files_with_schedules(snapshot: Snapshot, repository_id: str) -> set[st
     return {row["file"] for row in rows}
 
 
+# COUNT skips NULL, so this counts the runs that are not running yet, and those whose plan has `concurrency`.
+_COUNT_WAITING_AND_EXPLICIT: Final = """
+SELECT COUNT(NULLIF(state, 'running')), COUNT(json_extract(plan, '$.concurrency')) FROM run
+WHERE concurrency = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill
+"""
+
+
 async def queue_of(snapshot: Snapshot, group: str) -> tuple[int, bool]:
     """Return how many runs are waiting in a concurrency group, and whether the group is explicit.
 
     A group is explicit if any of its unfinished runs has the key `concurrency` in its pipeline.
     """
-    ((waiting_runs, explicit_runs),) = await snapshot.rows(_QUEUE, (group,))
+    ((waiting_runs, explicit_runs),) = await snapshot.rows(_COUNT_WAITING_AND_EXPLICIT, (group,))
     return waiting_runs, explicit_runs > 0
 
 
-# COUNT skips NULL, so this counts the runs that are not running yet, and those whose plan has `concurrency`.
-_QUEUE: Final = """
-SELECT COUNT(NULLIF(state, 'running')), COUNT(json_extract(plan, '$.concurrency')) FROM run
-WHERE concurrency = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill
+_COLUMNS: Final = """
+id, project, name, definition, owner, fence, is_enabled, paused_reason, decided_until, created_at, at, spec, action,
+start_node, file, (SELECT name FROM repository WHERE repository.id = schedule.repository_id) AS repository
 """
-_COMMIT: Final = """
-SELECT scheduled_commit.spec, schedule.file FROM schedule JOIN scheduled_commit USING (repository_id) WHERE id = ?
-"""
-_REPOSITORY: Final = """
-SELECT repository.id, repository.name, is_lost, problem FROM schedule JOIN repository ON repository.id = repository_id
-WHERE schedule.id = ?
-"""
-_ENABLED: Final = """
-SELECT id, project, name, fence, decided_until, spec, action, start_node, sha256, file, repository_id FROM schedule
-WHERE is_enabled = 1
-"""
-
-
-def _readable(rows: Iterable[Row]) -> Iterator[EnabledSchedule]:
-    for row in rows:
-        fields: dict[str, Any] = dict(row)
-        try:
-            schedule = codec.from_json(Schedule, fields.pop("spec"))
-        except PistageError as error:  # one unreadable row must not block the other schedules
-            log.error("schedule=%s cannot be read and will not run: %s", row["name"], error)
-        else:
-            yield EnabledSchedule(schedule=schedule, **fields)
 
 
 async def schedules(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
@@ -168,14 +168,35 @@ async def of_definition(snapshot: Snapshot, project: str, definition: str) -> li
     return await snapshot.rows(sql, (project, definition))
 
 
+_FIRES: Final = """
+SELECT fire.nominal, fire.until, fire.count, fire.outcome, fire.run_id, fire.at, fire.reason, run.name, run.number,
+  run.state
+FROM fire LEFT JOIN run ON run.id = fire.run_id
+WHERE fire.schedule_id = ? AND fire.nominal < ? ORDER BY fire.nominal DESC LIMIT ?
+"""
+
+
 async def fires(snapshot: Snapshot, schedule_id: str, count: int, *, before: int = END_OF_TIME) -> list[Row]:
     """Return a schedule's past occurrences with their runs, latest first."""
     return await snapshot.rows(_FIRES, (schedule_id, before, count))
 
 
+_LATEST_RUNS: Final = """
+SELECT result.nominal, result.run_id, run.name, run.number, run.state
+FROM time_result AS result LEFT JOIN run ON run.id = result.run_id
+WHERE result.schedule_id = ? AND result.nominal < ? ORDER BY result.nominal DESC LIMIT ?
+"""
+
+
 async def latest_runs(snapshot: Snapshot, schedule_id: str, count: int, *, before: int) -> list[Row]:
     """Return the latest run for each scheduled time that has had one, latest time first. A removed run has no name."""
     return await snapshot.rows(_LATEST_RUNS, (schedule_id, before, count))
+
+
+# The COALESCE is NULL for a task that is neither a matrix job nor a member of a call.
+_TASK_STATES: Final = """
+SELECT name, state FROM task WHERE run_id = ? AND COALESCE(leg_of, call_of) IS NULL ORDER BY position LIMIT ?
+"""
 
 
 async def task_states(snapshot: Snapshot, run_id: str, count: int) -> list[Row]:
@@ -189,6 +210,22 @@ async def backfill_of(snapshot: Snapshot, schedule_id: str) -> Backfill | None:
     return None if row is None else backfill_in(*row)
 
 
+# Counts the scheduled times of a backfill that still have not succeeded. The parameters are:
+#
+# - ?1: the schedule's id.
+# - ?2 and ?3: the start and end of the time range. The start is excluded.
+# - ?4: the backfill's first date. Rows of earlier releases may have no `day`, and the COALESCE lets them count.
+# - ?5: a JSON list of the runs that are still running. Their times do not count.
+#
+# The query returns no row if results in the range may have been deleted, that is, if `forgotten_until` is after ?2.
+# `forgotten_until` is 0 if nothing was ever deleted. `MAX(?2, 0)` keeps that 0 from counting as after a negative ?2.
+_COUNT_STILL_FAILED: Final = """
+SELECT (SELECT COUNT(*) FROM time_result WHERE schedule_id = ?1 AND nominal > ?2 AND nominal <= ?3
+        AND COALESCE(day, ?4) >= ?4 AND state != 'succeeded' AND run_id NOT IN (SELECT value FROM json_each(?5)))
+FROM schedule WHERE id = ?1 AND forgotten_until <= MAX(?2, 0)
+"""
+
+
 async def backfill_progress(snapshot: Snapshot, schedule_id: str) -> Backfill | None:
     """Return a schedule's latest backfill for display. A failed time that a later run has fixed counts as succeeded."""
     record = await backfill_of(snapshot, schedule_id)
@@ -198,10 +235,19 @@ async def backfill_progress(snapshot: Snapshot, schedule_id: str) -> Backfill | 
     range_start = first_day_ms - DRIFT_MS  # `DRIFT_MS` allows for a change of the time zone
     range_end = record.cursor  # the backfill has processed the times up to here
     running_ids = json.dumps(record.running)
-    still_failed = await snapshot.value(_UNFIXED, (schedule_id, range_start, range_end, record.first_day, running_ids))
+    still_failed = await snapshot.value(
+        _COUNT_STILL_FAILED, (schedule_id, range_start, range_end, record.first_day, running_ids)
+    )
     if still_failed is None:  # some results have expired, so the stored count cannot be corrected
         return record
     return replace(record, failed=min(record.failed, still_failed))
+
+
+# `has_room` says that a backfill may start another run. CROSS JOIN makes SQLite read `backfill` first.
+_DUE_BACKFILLS: Final = """
+SELECT backfill.spec, backfill.owner, project, name, fence, schedule.spec
+FROM backfill CROSS JOIN schedule ON schedule.id = schedule_id WHERE has_room = 1 ORDER BY schedule_id
+"""
 
 
 async def due_backfills(snapshot: Snapshot) -> list[DueBackfill]:
@@ -232,21 +278,7 @@ async def load_timeline(
     `count` periods are loaded, or all if it is -1. They include the nearest period before the range and the nearest
     period after the range.
     """
-    rows = await snapshot.rows(_AROUND, (schedule_id, after, until, count))
-    if len(rows) > _ROWS_INLINE_MAX:  # inferring thousands of intervals would block the event loop for a second
-        return await asyncio.to_thread(_timeline_in, rows, schedule)
-    return _timeline_in(rows, schedule)
-
-
-def _timeline_in(rows: Sequence[Row], schedule: Schedule) -> Timeline:
-    stored: list[Period] = []
-    results = [row for row in rows if row["nominal"] is not None]
-    for row in sorted(results, key=lambda row: row["nominal"]):
-        stored.append(_period_in(row, schedule, stored))
-    # Every row repeats these columns of the schedule. There are no rows if the schedule does not exist.
-    retimed_at = rows[0]["retimed_at"] if rows else 0
-    forgotten_until = rows[0]["forgotten_until"] if rows else 0
-    return Timeline(schedule, stored, retimed_at=retimed_at, forgotten_until=forgotten_until)
+    return await timeline_queries.load(snapshot, schedule_id, schedule, after=after, until=until, count=count)
 
 
 async def load_dates(snapshot: Snapshot, schedule_id: str, schedule: Schedule, first: date, last: date) -> Timeline:
@@ -258,66 +290,12 @@ async def load_dates(snapshot: Snapshot, schedule_id: str, schedule: Schedule, f
     return await load_timeline(snapshot, schedule_id, schedule, after - DRIFT_MS, until + DRIFT_MS)
 
 
-def _period_in(row: Row, schedule: Schedule, earlier: Sequence[Period]) -> Period:
-    """Convert a row of `time_result`. Rows of earlier releases may lack the cron settings or the period's start."""
-    recurrence = Recurrence(row["cron"] or schedule.cron, row["timezone"] or schedule.timezone)
-    state = TimeState(row["state"])
-    run_id = row["run_id"]
-    if row["since"] is None:
-        return replace(inferred_period(row["nominal"], recurrence, earlier), state=state, run_id=run_id)
-    return Period(row["since"], row["nominal"], date.fromisoformat(row["day"]), recurrence, state, run_id)
-
-
-_ROWS_INLINE_MAX: Final = 100
-# The results of a schedule in a time range. ?1 is the schedule's id, ?2 and ?3 are the start and end of the range, and
-# ?4 is the most rows to return, or -1 for no limit.
-#
-# The two COALESCE clauses widen the range to the nearest result on each side, if there is one. The LEFT JOIN adds the
-# schedule's own columns to each row, so that they agree with the results without a transaction. A schedule without
-# results yields one row whose result columns are NULL.
-_AROUND: Final = """
-SELECT retimed_at, forgotten_until, nominal, since, day, cron, timezone, run_id, state FROM schedule LEFT JOIN (
-  SELECT nominal, since, day, cron, timezone, run_id, state FROM time_result WHERE schedule_id = ?1
-  AND nominal >= COALESCE((SELECT MAX(nominal) FROM time_result WHERE schedule_id = ?1 AND nominal <= ?2), ?2)
-  AND nominal <= COALESCE((SELECT MIN(nominal) FROM time_result WHERE schedule_id = ?1 AND nominal > ?3), ?3)
-  ORDER BY nominal LIMIT ?4)
-WHERE id = ?1
-"""
-# Counts the scheduled times of a backfill that still have not succeeded. The parameters are:
-#
-# - ?1: the schedule's id.
-# - ?2 and ?3: the start and end of the time range. The start is excluded.
-# - ?4: the backfill's first date. Rows of earlier releases may have no `day`, and the COALESCE lets them count.
-# - ?5: a JSON list of the runs that are still running. Their times do not count.
-#
-# The query returns no row if results in the range may have been deleted, that is, if `forgotten_until` is after ?2.
-# `forgotten_until` is 0 if nothing was ever deleted. `MAX(?2, 0)` keeps that 0 from counting as after a negative ?2.
-_UNFIXED: Final = """
-SELECT (SELECT COUNT(*) FROM time_result WHERE schedule_id = ?1 AND nominal > ?2 AND nominal <= ?3
-        AND COALESCE(day, ?4) >= ?4 AND state != 'succeeded' AND run_id NOT IN (SELECT value FROM json_each(?5)))
-FROM schedule WHERE id = ?1 AND forgotten_until <= MAX(?2, 0)
-"""
-# `has_room` says that a backfill may start another run. CROSS JOIN makes SQLite read `backfill` first.
-_DUE_BACKFILLS: Final = """
-SELECT backfill.spec, backfill.owner, project, name, fence, schedule.spec
-FROM backfill CROSS JOIN schedule ON schedule.id = schedule_id WHERE has_room = 1 ORDER BY schedule_id
-"""
-_COLUMNS: Final = """
-id, project, name, definition, owner, fence, is_enabled, paused_reason, decided_until, created_at, at, spec, action,
-start_node, file, (SELECT name FROM repository WHERE repository.id = schedule.repository_id) AS repository
-"""
-_FIRES: Final = """
-SELECT fire.nominal, fire.until, fire.count, fire.outcome, fire.run_id, fire.at, fire.reason, run.name, run.number,
-  run.state
-FROM fire LEFT JOIN run ON run.id = fire.run_id
-WHERE fire.schedule_id = ? AND fire.nominal < ? ORDER BY fire.nominal DESC LIMIT ?
-"""
-_LATEST_RUNS: Final = """
-SELECT result.nominal, result.run_id, run.name, run.number, run.state
-FROM time_result AS result LEFT JOIN run ON run.id = result.run_id
-WHERE result.schedule_id = ? AND result.nominal < ? ORDER BY result.nominal DESC LIMIT ?
-"""
-# The COALESCE is NULL for a task that is neither a matrix job nor a member of a call.
-_TASK_STATES: Final = """
-SELECT name, state FROM task WHERE run_id = ? AND COALESCE(leg_of, call_of) IS NULL ORDER BY position LIMIT ?
-"""
+def _decode_schedules(rows: Iterable[Row]) -> Iterator[EnabledSchedule]:
+    for row in rows:
+        fields: dict[str, Any] = dict(row)
+        try:
+            schedule = codec.from_json(Schedule, fields.pop("spec"))
+        except PistageError as error:  # one unreadable row must not block the other schedules
+            log.error("schedule=%s cannot be read and will not run: %s", row["name"], error)
+        else:
+            yield EnabledSchedule(schedule=schedule, **fields)

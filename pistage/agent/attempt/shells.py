@@ -29,12 +29,15 @@ _FORGET_SECRETS_S: Final = 10.0
 _WHOLE_ATTEMPT: Final = None  # in place of a context's id: every context of the attempt
 
 
-class _Open(Mutable, kw_only=False, eq=False):
-    """An open debug shell. Set a reason on `to_end` to close it. `is_gone` completes once it is cleaned up."""
+class _ShellHandle(Mutable, kw_only=False, eq=False):
+    """Lets `AttemptShells.end` close a shell that another task is serving.
+
+    `end` completes `close_reason`. The serving task then cleans up, and completes `cleanup_done`.
+    """
 
     context_id: str
-    to_end: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
-    is_gone: asyncio.Future[None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    close_reason: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    cleanup_done: asyncio.Future[None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
 
 class AttemptShells:
@@ -51,7 +54,7 @@ class AttemptShells:
     ) -> None:
         self._executor = executor
         self._command_of = command_of
-        self._open: set[_Open] = set()
+        self._handles: set[_ShellHandle] = set()
         self._ended: set[str | None] = set()  # ids of finished contexts, or `_WHOLE_ATTEMPT`
         self._has_secrets = asyncio.Event()
 
@@ -71,40 +74,59 @@ class AttemptShells:
         # If this wait times out, `command_of` rejects the shell for a step that uses secrets.
         await wait_at_most(self._has_secrets, _START_S)
         try:
-            found = self._command_of(asked.step, f"{asked.step}-shell-{asked.shell_id}")
-            if found is None or self._has_ended(context=found[0]):
-                raise PistageError(Code.CONFLICT, f"step {asked.step} has just ended", hint="try again")
-            return await self._serve(asked, line, *found)
+            context, command = self._target_of(asked)
+            return await self._serve(asked, line, context, command)
         except ExecutionError as error:
             raise PistageError(Code.CONFLICT, f"no shell could be opened: {error.reason}") from None
 
-    def _has_ended(self, context: Context) -> bool:
-        has_attempt_ended = _WHOLE_ATTEMPT in self._ended
-        return has_attempt_ended or context.id in self._ended
+    async def end(self, context_id: str | None = None) -> None:
+        """Close the debug shells in a container whose last step has finished, and reject new shells for it.
+
+        `context_id` identifies the container, or its equivalent on the host. With None, this applies to the whole
+        attempt.
+        """
+        self._ended.add(context_id)
+        self._has_secrets.set()  # wake waiters, since the secrets may never arrive
+        handles = [handle for handle in self._handles if context_id in {_WHOLE_ATTEMPT, handle.context_id}]
+        if not handles:
+            return
+        cleanups = [handle.cleanup_done for handle in handles]
+        await asyncio.wait(cleanups, timeout=_GRACE_S)
+        reason = "the last step in its container has ended" if context_id else "its task has finished"
+        for handle in handles:
+            if not handle.close_reason.done():
+                handle.close_reason.set_result(reason)
+        await asyncio.wait(cleanups)
+
+    def _target_of(self, request: OpenShell) -> tuple[Context, StepCommand]:
+        """Return the step's context and the shell's command. Raise PistageError if the step has ended."""
+        target = self._command_of(request.step, f"{request.step}-shell-{request.shell_id}")
+        if target is not None:
+            context, _command = target
+            if _WHOLE_ATTEMPT not in self._ended and context.id not in self._ended:
+                return target
+        raise PistageError(Code.CONFLICT, f"step {request.step} has just ended", hint="try again")
 
     async def _serve(
-        self, asked: OpenShell, line: ShellConnection, context: Context, command: StepCommand
+        self, request: OpenShell, connection: ShellConnection, context: Context, command: StepCommand
     ) -> ShellFrame:
-        words = asked.command
-        if command.wrapper:
-            # The wrapper is a program that the step's command line starts with. It needs a command to run, so it gets
-            # a shell if the user did not name a command.
-            words = (*command.wrapper, *(asked.command or _BASH_OR_SH))
-        opened = _Open(context.id)
-        self._open.add(opened)
+        """Start the shell and relay it, until it exits or `end` closes it."""
+        words = _command_line(request, command)
+        handle = _ShellHandle(context.id)
+        self._handles.add(handle)
         async with AsyncExitStack() as stack:
-            # On exit, these callbacks run in reverse order, so `is_gone` completes last.
-            stack.callback(opened.is_gone.set_result, None)
-            stack.callback(self._open.remove, opened)
+            # On exit, these callbacks run in reverse order, so `cleanup_done` completes last.
+            stack.callback(handle.cleanup_done.set_result, None)
+            stack.callback(self._handles.remove, handle)
             stack.push_async_callback(self._forget_secrets, context, command)
-            async with running(_raise_on_close_request(opened)):
+            async with running(_raise_on_close_request(handle)):
                 try:
                     async with asyncio.timeout(_START_S):
-                        place = await self._executor.shell(context, command)
-                        stack.push_async_callback(place.pipes.close)
-                        shell = SupervisedShell(place)
-                        await shell.start(words, asked.terminal)
-                    return await _relay(shell, line)
+                        launcher = await self._executor.shell(context, command)
+                        stack.push_async_callback(launcher.pipes.close)
+                        shell = SupervisedShell(launcher)
+                        await shell.start(words, request.terminal)
+                    return await _relay(shell, connection)
                 except TimeoutError:
                     raise PistageError(Code.TIMEOUT, f"no shell could be opened within {_START_S:g} s") from None
                 except ShellGoneError:
@@ -119,41 +141,29 @@ class AttemptShells:
                 async with asyncio.timeout(_FORGET_SECRETS_S):
                     await self._executor.forget_secrets(context, command)
 
-    async def end(self, context_id: str | None = None) -> None:
-        """Close the debug shells in a container whose last step has finished, and reject new shells for it.
 
-        `context_id` identifies the container, or its equivalent on the host. With None, this applies to the whole
-        attempt.
-        """
-        self._ended.add(context_id)
-        self._has_secrets.set()  # wake waiters, since the secrets may never arrive
-        shells = [opened for opened in self._open if context_id in {_WHOLE_ATTEMPT, opened.context_id}]
-        if not shells:
-            return
-        await asyncio.wait([opened.is_gone for opened in shells], timeout=_GRACE_S)
-        for opened in shells:
-            if not opened.to_end.done():
-                opened.to_end.set_result(
-                    "the last step in its container has ended" if context_id else "its task has finished"
-                )
-        await asyncio.wait([opened.is_gone for opened in shells])
+def _command_line(request: OpenShell, command: StepCommand) -> tuple[str, ...]:
+    """Return the user's command, after the wrapper program that the step's own command line starts with, if any."""
+    if not command.wrapper:
+        return request.command
+    return (*command.wrapper, *(request.command or _BASH_OR_SH))  # a wrapper needs a command to run
 
 
-async def _raise_on_close_request(opened: _Open) -> None:
+async def _raise_on_close_request(handle: _ShellHandle) -> None:
     """Wait until `AttemptShells.end` closes the shell. Then raise an error, which interrupts `_serve`."""
-    await asyncio.wait([opened.to_end])
-    raise PistageError(Code.CONFLICT, f"the shell has ended: {opened.to_end.result()}")
+    await asyncio.wait([handle.close_reason])
+    raise PistageError(Code.CONFLICT, f"the shell has ended: {handle.close_reason.result()}")
 
 
-async def _relay(shell: SupervisedShell, line: ShellConnection) -> ShellFrame:
+async def _relay(shell: SupervisedShell, connection: ShellConnection) -> ShellFrame:
     """Relay frames between the user's connection and the shell. Return the shell's last frame without sending it."""
 
     async def forward_input() -> None:
         while True:
-            await shell.send(await line.receive())
+            await shell.send(await connection.receive())
 
-    await line.send(ShellFrame(ShellAnswer.BEGUN))
+    await connection.send(ShellFrame(ShellAnswer.BEGUN))
     async with running(forward_input()):
         while not (answer := await shell.receive()).is_last:
-            await line.send(answer)
+            await connection.send(answer)
         return answer

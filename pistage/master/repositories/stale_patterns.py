@@ -1,21 +1,17 @@
 """Detects stale patterns in `paths` and `reuse.paths`.
 
-A pattern is stale if it matched files when the task last passed, but matches none in the current commit. This usually
-means that a directory has moved. A task that discovers its tests would then pass without running any, and a task with
-`paths` would be skipped from then on.
+A pattern is stale if it matched files when the task last passed, but matches none in the current commit. For example,
+a task has `paths: [api/**]`, and a commit moves `api` to `server`. The task would be skipped from then on, or pass
+without running any tests. It therefore fails instead, with a message that names the pattern.
 
-Terms:
+The check has three steps:
 
-- A "pass" (`LastPass`) records a task's latest success: its commit, and the `patterns` that matched files in it.
-- `key` names the pipeline key that has the patterns: `paths`, `on.paths` or `reuse.paths`.
-- A pattern is "empty" if it matches no file.
-- A "failure" is the error message with which a task must fail, or "" if it need not. `StalePatterns.failure` checks one
-  list of patterns, `failures` checks all tasks, and `with_failures` writes the messages into the plan.
+1. Find the "empty" patterns, which match no file in the run's commit. Only `checked_patterns` count, so not exclusions.
+2. Choose a "pass" to compare with. A `LastPass` records a task's latest success, with its commit.
+3. List the files of that commit. An empty pattern that matches some of them is stale.
 
-`checked_patterns` selects the patterns that can be stale at all. It leaves out `!` exclusions, which select no files,
-and a `**` that no exclusion follows, which selects every file.
-
-`on.paths` belongs to the pipeline file and not to a task, so it uses the placeholder `WHOLE_FILE` as its task's name.
+A "failure" is the message with which a task must fail, or "" if it need not. `key` names the pipeline key that has the
+patterns. The key `on.paths` belongs to the pipeline file and not to a task, so its task name is `WHOLE_FILE`.
 """
 
 from __future__ import annotations
@@ -38,11 +34,7 @@ ListEarlierFiles = Callable[[str, str | None], Awaitable[bytes]]
 
 
 class StalePatterns:
-    """Detects path patterns that have stopped matching files, for example because a directory has moved.
-
-    A task's pattern is stale if it matches no file in the run's commit, but matched files when the task last passed.
-    `passes` records the commits in which tasks last passed. The files of each such commit are listed at most once.
-    """
+    """Checks the patterns of one run against `passes`. The files of each earlier commit are listed at most once."""
 
     def __init__(
         self, list_earlier_files: ListEarlierFiles, git: GitFacts, passes: Sequence[LastPass], *, retry_of: str = ""
@@ -52,69 +44,65 @@ class StalePatterns:
         self._passes = passes
         self._retry_of = retry_of  # the id of the run that this run retries, or "" if it is not a retry
         # The results of `list_earlier_files`, by its arguments.
-        self._earlier: dict[tuple[str, str | None], CommitFiles | PistageError] = {}
+        self._earlier_files: dict[tuple[str, str | None], CommitFiles | PistageError] = {}
         # A second result of `failures`: each task's patterns that do match files. The caller stores them in the plan.
         self.selecting: dict[str, tuple[str, ...]] = {}
 
     async def failure(self, key: str, task: str, patterns: Sequence[str], empty: Sequence[str]) -> str:
         """Return an error message if one of a task's path patterns has stopped matching files, otherwise "".
 
-        `patterns` are all the task's patterns, and `empty` are those that match no file in the run's commit. An empty
-        pattern is an error if it matched files in the commit where the task last passed. If that earlier commit cannot
-        be read, the list of matching patterns that was recorded at the time is used instead.
+        `patterns` are all the task's patterns, and `empty` are those that match no file in the run's commit.
         """
         empty_by_pass = passes_to_compare(self._usable_passes(key, task), task, empty)
-        for last, empty_now in empty_by_pass.items():
-            try:
-                earlier_files = await self._files_at(last)
-                empty_then = await asyncio.to_thread(earlier_files.empty_patterns, patterns)
-            except PistageError as problem:
-                stale = [one for one in empty_now if one in last.patterns]
-                if failure := failure_for(key, task, stale, last):
-                    return f"{failure}; the commits could not be compared: {_explained(key, problem)}"
-            else:
-                stale = [one for one in empty_now if one not in empty_then]
-                if failure := failure_for(key, task, stale, last):
-                    return failure
+        for last_pass, empty_now in empty_by_pass.items():
+            if message := await self._compare_with(last_pass, key, task, patterns, empty_now):
+                return message
         return ""
 
     def failure_if_unknown(self, key: str, patterns: Sequence[str], problem: PistageError) -> str:
-        """Return the error message with which a task fails when its path patterns could not be checked.
-
-        The check detects stale patterns, which matched files when the task last passed but match none now. `problem` is
-        the error that prevented the check.
-
-        Returns "" if no pattern can be stale anyway, for example because no task has passed before.
-        """
+        """Return the failure for patterns that `problem` left unchecked, or "" if none of them can be stale."""
         if not self._passes or not checked_patterns(patterns):
             return ""
-        return f"{key} could not be checked for stale patterns: {_explained(key, problem)}"
+        return f"{key} could not be checked for stale patterns: {_with_advice(key, problem)}"
 
     async def failures(
         self, files: CommitFiles | PistageError, paths: Mapping[str, Sequence[Sequence[str]]]
     ) -> dict[str, str]:
-        """Check each task's `paths` for stale patterns, which used to match files but no longer do.
-
-        Return an error message for each task that must fail.
+        """Check the `paths` of all tasks, and return the failure of each task that must fail. Also set `selecting`.
 
         `files` lists the files of the run's commit, or is the error that prevented listing them. `paths` maps each
         task to its lists of patterns. A matrix can have a list for each job, and a stale pattern in one of them fails
         the whole matrix.
         """
-        found: dict[str, str] = {}  # each task's first error, or ""
+        first_failures: dict[str, str] = {}  # by task
         selecting: defaultdict[str, dict[str, None]] = defaultdict(dict)  # the inner dicts are ordered sets
-        for task, lists in paths.items():
+        for task, pattern_lists in paths.items():
             key = "on.paths" if task == WHOLE_FILE else "paths"
-            for patterns in lists:
+            for patterns in pattern_lists:
                 try:
                     empty = await asyncio.to_thread(_files_or_raise(files).empty_patterns, patterns)
                 except PistageError as problem:
-                    found[task] = found.get(task) or self.failure_if_unknown(key, patterns, problem)
+                    first_failures[task] = first_failures.get(task) or self.failure_if_unknown(key, patterns, problem)
                 else:
                     selecting[task] |= dict.fromkeys(checked_patterns(patterns, without=empty))
-                    found[task] = found.get(task) or await self.failure(key, task, patterns, empty)
+                    first_failures[task] = first_failures.get(task) or await self.failure(key, task, patterns, empty)
         self.selecting = {task: tuple(patterns) for task, patterns in selecting.items()}
-        return {task: failure for task, failure in found.items() if failure}
+        return {task: failure for task, failure in first_failures.items() if failure}
+
+    async def _compare_with(
+        self, last_pass: LastPass, key: str, task: str, patterns: Sequence[str], empty_now: Sequence[str]
+    ) -> str:
+        """Return the failure for the patterns in `empty_now` that matched files in the commit of `last_pass`."""
+        try:
+            earlier_files = await self._files_at(last_pass)
+            empty_then = await asyncio.to_thread(earlier_files.empty_patterns, patterns)
+        except PistageError as problem:
+            # Fall back to the list of matching patterns that was recorded with the pass.
+            stale = [pattern for pattern in empty_now if pattern in last_pass.patterns]
+            message = failure_for(key, task, stale, last_pass)
+            return f"{message}; the commits could not be compared: {_with_advice(key, problem)}" if message else ""
+        stale = [pattern for pattern in empty_now if pattern not in empty_then]
+        return failure_for(key, task, stale, last_pass)
 
     def _usable_passes(self, key: str, task: str) -> list[LastPass]:
         """Return the passes with which `task` may be compared.
@@ -142,9 +130,9 @@ class StalePatterns:
         may_be_older = self._git.event is GitEvent.MANUAL or retries_older_run
         uses_merge_base = last.ref != self._git.ref or may_be_older
         wanted = (last.commit, self._git.commit if uses_merge_base else None)
-        if wanted not in self._earlier:
-            self._earlier[wanted] = await load_files(self._list_earlier_files(*wanted))
-        return _files_or_raise(self._earlier[wanted])
+        if wanted not in self._earlier_files:
+            self._earlier_files[wanted] = await load_files(self._list_earlier_files(*wanted))
+        return _files_or_raise(self._earlier_files[wanted])
 
 
 async def load_files(listing: Awaitable[bytes]) -> CommitFiles | PistageError:
@@ -172,11 +160,11 @@ def passes_to_compare(passes: Sequence[LastPass], task: str, empty: Sequence[str
         return {}
     own = [one for one in passes if one.task == task]
     candidates = own[:1] or passes
-    found: dict[LastPass, list[str]] = {}
+    patterns_by_pass: dict[LastPass, list[str]] = {}
     for pattern in empty:
-        last = next((one for one in candidates if pattern in one.patterns), candidates[0])
-        found.setdefault(last, []).append(pattern)
-    return found
+        chosen = next((candidate for candidate in candidates if pattern in candidate.patterns), candidates[0])
+        patterns_by_pass.setdefault(chosen, []).append(pattern)
+    return patterns_by_pass
 
 
 def with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
@@ -215,7 +203,7 @@ def _files_or_raise(files: CommitFiles | PistageError) -> CommitFiles:
     return files
 
 
-def _explained(key: str, problem: PistageError) -> str:
+def _with_advice(key: str, problem: PistageError) -> str:
     """Format the error that prevented a check of path patterns, with advice on how to repeat the check.
 
     For `reuse.paths`, a retry is enough. For `paths`, a new run is needed, because the result of the check is part of

@@ -5,6 +5,13 @@ and stderr in spool files. It ends each file with a trailer, which holds the exi
 that tells the trailer from the command's own output.
 
 After a broken connection or a restart, the agent continues reading at the offsets that the step's log has reached.
+
+Each runtime subclasses `SupervisedContainer`, and each command is a `SupervisedCommand`. They work together like this:
+
+1. The command's `start` calls the container's `launch`.
+2. The command's `ended` calls the container's `finish`, which repeats the command's `read` if the connection breaks.
+3. `read` takes frames of output from the container's `follow`, until the trailers give the exit status.
+4. If the output ends without them, the container's `diagnose` finds out why.
 """
 
 from __future__ import annotations
@@ -58,22 +65,19 @@ class SupervisedContainer(SupervisorEndpoint):
         A frame of another kind then says why the output has ended, such as UNKNOWN if the supervisor never received the
         command. `link` is the connection that `launch` returned. If it is None, a new connection is opened.
         """
-        with link or await self.connect() as opened:
+        with link or await self.connect() as connection:
             offsets = reader.offsets.values()  # of stdout, then stderr
-            await opened.write_in(order(SupervisorOrder.FOLLOW, key, *offsets))
-            while True:
-                found = await opened.next()
-                if found.kind is SupervisorAnswer.BEGUN:
-                    break
-                if found.kind is SupervisorAnswer.UNKNOWN:
-                    yield found
+            await connection.write_in(order(SupervisorOrder.FOLLOW, key, *offsets))
+            while (frame := await connection.next()).kind is not SupervisorAnswer.BEGUN:
+                if frame.kind is SupervisorAnswer.UNKNOWN:
+                    yield frame
             # Any output frame tells `read` that the command has started and must not be launched again. A command may
             # print nothing, so yield an empty one.
             yield SupervisorFrame(SupervisorAnswer.STDOUT, b"")
             while True:
-                found = await opened.next()
-                if found.kind is not SupervisorAnswer.CLOCK:  # CLOCK only answers a ping
-                    yield found
+                frame = await connection.next()
+                if frame.kind is not SupervisorAnswer.CLOCK:  # CLOCK only answers a ping
+                    yield frame
 
 
 class SupervisedCommand:
@@ -84,7 +88,7 @@ class SupervisedCommand:
         self.container = place.id
         self.key = key
         self.nonce = nonce
-        self._link: SupervisorLink | None = None
+        self._link: SupervisorLink | None = None  # the connection that started the command, until `read` takes it
         #: Starts the command if the container turns out not to have received it.
         self.relaunch: Callable[[], Awaitable[None]] | None = None
 
@@ -110,6 +114,7 @@ class SupervisedCommand:
             self._link = None
 
     async def ended(self, sink: Sink) -> Exit:
+        """Copy the output to `sink` and return the exit status, even across broken connections."""
         return await self._supervised.finish(self, sink)
 
     async def read(self, sink: Sink) -> Exit:
@@ -120,13 +125,14 @@ class SupervisedCommand:
             if isinstance(ending, Exit):
                 return ending
             if ending is None:
-                continue  # follow the command again
-            if ending.kind is SupervisorAnswer.UNKNOWN and self.relaunch is not None:
+                continue  # no frame says why the output has ended, so follow the command again
+            was_never_received = ending.kind is SupervisorAnswer.UNKNOWN
+            if was_never_received and self.relaunch is not None:
                 await self.relaunch()
                 self.relaunch = None
-            else:
-                await reader.flush()
-                return await self._supervised.diagnose(self, ending, sink)
+                continue
+            await reader.flush()
+            return await self._supervised.diagnose(self, ending, sink)
 
     async def signal(self, name: str) -> None:
         self.relaunch = None
@@ -150,4 +156,5 @@ class SupervisedCommand:
 
 
 def nonce_of(salt: str, key: str) -> str:
+    """Derive the nonce of the command `key`. An agent that restarts with the same `salt` gets the same nonce."""
     return hashlib.sha256(f"{salt}/{key}".encode()).hexdigest()[:24]

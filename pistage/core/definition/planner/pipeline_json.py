@@ -1,17 +1,13 @@
 """Planner for pipeline JSON, the dialect with `pipelineTasks` in which each step has its own container.
 
-Some short names recur:
+    {"name": "ci", "pipelineTasks": [
+      {"name": "build", "steps": [{"image": "golang", "command": ["go", "build"]}]},
+      {"name": "test", "dependencies": ["build"], "steps": [{"image": "golang", "command": ["go", "test"]}]}]}
 
-- `given` holds the run's parameters.
-- `own` holds the settings of a task or step, and `far` holds the settings that it inherits.
-- `late` lists what a task's runtime expressions may read. A runtime expression is a template that is evaluated during
-  the run, such as `{{ .needs.build.outputs.version }}`. `late` is None if there is nothing to read.
-  As an attribute, as in `Task.late` and `builder.late`, it holds the runtime expressions themselves.
-- A "context" is the container of a step. The "budget" is how many steps and bytes the plan may still grow by.
-- `retry` is a task's retry policy. For a step, `tries` gives the number of retries, and `retried` the kinds of failure.
-- A "group", as in `names_of_group` and `of_group`, is a task.
-- `may_share` is true if a plan may store the parameters that a task's steps have in common once, on the task. It is
-  false while some master runs Pistage's first release.
+Settings pass from the file to its tasks, and from each task to its steps.
+
+The only templates are runtime expressions, such as `{{ .needs.build.outputs.version }}`. They are evaluated during the
+run, and are therefore called "late" values. `RuntimeNames` lists what those of one task may read.
 """
 
 from __future__ import annotations
@@ -72,7 +68,7 @@ from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.env_files import names_env, names_mask_or_summary
 from pistage.core.plans.plan import RETRIED_DEFAULT, RegistryAuth, SequenceBlock, Step, Task, When, Workspace
-from pistage.core.plans.runtime_expressions import LateValue, Matrix
+from pistage.core.plans.runtime_expressions import LateValue, Matrix, Output
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.core.values.text import strip_invisible
 from pistage.errors import closest_match
@@ -102,36 +98,31 @@ def plan_pipeline(
     `gets_files` tells that the calling task passes artifacts to this pipeline, with its key `files`.
     """
     root = with_canonical_keys(report, root, PIPELINE_SPELLINGS)
-    pipeline_name = _name(root, report)
+    pipeline_name = _read_name(root, report)
     check_keys(report, root, PIPELINE)
     inputs = inputs_field(report, root.get("inputs"))
     if not of_caller:
         given = validate_run_inputs(inputs, given, report, renderer)
     check_names(given, report, node=None)  # checks the names of the parameters, which have no position in the file
-    far = read_settings(root, report, SETTINGS_AT[KeyPlacement.JSON_PIPELINE])
-    nodes = _task_nodes(root, report)
+    file_settings = read_settings(root, report, SETTINGS_AT[KeyPlacement.JSON_PIPELINE])
+    nodes = _read_task_nodes(root, report)
     if not nodes:
         return None
-    dependencies_as_written = {name: _dependencies(node, report) for name, node in nodes.items()}
+    dependencies_as_written = {name: _read_dependencies(node, report) for name, node in nodes.items()}
     needs = checked_needs(dependencies_as_written, report, "task")
+    # `may_share` is false while some master runs Pistage's first release, in which steps cannot share parameters.
     budget = of_caller or PlanBudget(may_share=renderer.may_share)
-    planner = _Pipeline(report, given, renderer, budget, gets_files)
+    planner = _TaskPlanner(report, given, renderer, budget, gets_files)
     outputs = {name: outputs_field(report, node.get("outputs")) for name, node in nodes.items()}
     artifacts = {name: names_of_artifacts(node.get("artifacts")) for name, node in nodes.items()}
     tasks = []
     for name, node in nodes.items():
         needed_outputs = {need: outputs[need] for need in needs[name]}
-        needed_matrices = [need for need in needed_outputs if nodes[need].get("matrix") is not None]
-        readable = names_of_group(needed_outputs, needed_matrices, names_in_matrix(node.get("matrix")))
-        # If the task has no outputs or matrix values to read, braces in its strings are literal text.
-        reads_outputs = any(needed_outputs.values())
-        # `with_legs` names the needed tasks that have a matrix, and `matrix` names the task's own matrix variables.
-        reads_matrices = bool(readable.with_legs or readable.matrix)
-        late = readable if reads_outputs or reads_matrices else None
-        made = planner.task(name, node, needs[name], far, late)
+        readable = _readable_names(node, needed_outputs, nodes)
+        task = planner.plan_task(name, node, needs[name], file_settings, readable)
         needed_artifacts = {need: artifacts[need] for need in needs[name]}
-        made = planner.with_files(made, node, needed_artifacts, late)
-        tasks.append(replace(made, outputs=outputs[name]))
+        task = planner.with_files(task, node, needed_artifacts, readable)
+        tasks.append(replace(task, outputs=outputs[name]))
     schedule = crontab_field(root, report)
     return PlanParts(
         tasks=tuple(tasks),
@@ -139,14 +130,26 @@ def plan_pipeline(
         networks=declared_networks(report, root.get("networks")),
         volumes=declared_volumes(report, root.get("volumes")),
         schedules={} if schedule is None else {pipeline_name or "": schedule},
-        start_node=_start_node(root, report),
+        start_node=_read_start_node(root, report),
         # The caption identifies the run in lists. Without a title, it consists of the run's parameters.
         caption=caption_field(report, title=None, scope=given, renderer=renderer),
         concurrency=concurrency_field(report, root.get("concurrency"), pipeline_name or ""),
     )
 
 
-def _name(root: MapNode, report: DocumentReport) -> str | None:
+def _readable_names(
+    task: MapNode, needed_outputs: Mapping[str, tuple[Output, ...]], task_nodes: Mapping[str, MapNode]
+) -> RuntimeNames | None:
+    """Return what a task's runtime expressions may read. None means nothing, so braces in its strings are literal."""
+    needed_matrices = [need for need in needed_outputs if task_nodes[need].get("matrix") is not None]
+    names = names_of_group(needed_outputs, needed_matrices, names_in_matrix(task.get("matrix")))
+    has_outputs = any(needed_outputs.values())
+    # `with_legs` names the needed tasks that have a matrix, and `matrix` names the task's own matrix variables.
+    has_matrices = bool(names.with_legs or names.matrix)
+    return names if has_outputs or has_matrices else None
+
+
+def _read_name(root: MapNode, report: DocumentReport) -> str | None:
     """Read the `name` of a JSON pipeline file, or warn and return a default name if the key is absent.
 
     The key is optional because older files from the original Pistage project lack it. A pipeline with `crontab` or
@@ -158,7 +161,7 @@ def _name(root: MapNode, report: DocumentReport) -> str | None:
     return NAMELESS
 
 
-def _task_nodes(root: MapNode, report: DocumentReport) -> dict[str, MapNode]:
+def _read_task_nodes(root: MapNode, report: DocumentReport) -> dict[str, MapNode]:
     """Return the nodes of the tasks, keyed by name."""
     found: dict[str, MapNode] = {}
     node = root.entries["pipelineTasks"]
@@ -183,7 +186,7 @@ def _task_nodes(root: MapNode, report: DocumentReport) -> dict[str, MapNode]:
     return found
 
 
-def _dependencies(node: MapNode, report: DocumentReport) -> list[ScalarNode]:
+def _read_dependencies(node: MapNode, report: DocumentReport) -> list[ScalarNode]:
     items = list_field(report, node.get("dependencies"), "dependencies", "a list of names of tasks")
     names = []
     for item in items:
@@ -193,37 +196,41 @@ def _dependencies(node: MapNode, report: DocumentReport) -> list[ScalarNode]:
     return names
 
 
-def _start_node(root: MapNode, report: DocumentReport) -> ScalarNode | None:
+def _read_start_node(root: MapNode, report: DocumentReport) -> ScalarNode | None:
     """Read `startNode`, the name of the task to start at. That task's dependencies are skipped."""
     node = root.get("startNode")
     is_named = text_field(report, node, "startNode") is not None
     return normalised_reference(node) if is_named and isinstance(node, ScalarNode) else None
 
 
-class _Pipeline(Frozen, kw_only=False):
+class _TaskPlanner(Frozen, kw_only=False):
     """Plans the tasks and steps of one pipeline JSON file."""
 
     report: DocumentReport
-    given: Scope
+    run_parameters: Scope
     renderer: Renderer
-    budget: PlanBudget
+    budget: PlanBudget  # how many steps and bytes the plan may still grow by
     gets_files: bool = False
 
-    def task(
-        self, name: str, node: MapNode, needs: tuple[str, ...], far: SharedSettings, late: RuntimeNames | None
+    def plan_task(
+        self,
+        name: str,
+        node: MapNode,
+        needs: tuple[str, ...],
+        file_settings: SharedSettings,
+        readable: RuntimeNames | None,
     ) -> Task:
-        """Plan one task of a pipeline JSON file, with its steps.
-
-        `far` holds the settings inherited from the file. `late` lists other tasks' outputs that templates may read.
-        """
+        """Plan one task of a pipeline JSON file, with its steps."""
         report = self.report
-        matrix, late_lists = self._matrix(node, late)
-        node = self._with_late_texts(node, ("agent",), late)
-        own = read_settings(node, report, _TASK_SETTINGS).over(far)
-        own = replace(own, workspace=self._workspace(node, own.workspace))
-        builder = TaskBuilder(self.budget, parameter_names=parameter_names(node.get("reuse"), self.given, report))
-        builder.add_constraints(own.constraints)
-        builder.add_approval(self._approval(node, late), report, node)
+        matrix, late_lists = self._read_matrix(node, readable)
+        node = self._with_runtime_expressions(node, ("agent",), readable)
+        settings = read_settings(node, report, _TASK_SETTINGS).over(file_settings)
+        settings = replace(settings, workspace=self._choose_workspace(node, settings.workspace))
+        builder = TaskBuilder(
+            self.budget, parameter_names=parameter_names(node.get("reuse"), self.run_parameters, report)
+        )
+        builder.add_constraints(settings.constraints)
+        builder.add_approval(self._read_approval(node, readable), report, node)
         builder.add_environment(deploys_field(report, node.get("deploys")), report, node)
         # `retires` names an environment that the task shuts down.
         builder.add_environment(deploys_field(report, node.get("retires"), "retires"), report, node, is_retirement=True)
@@ -231,10 +238,10 @@ class _Pipeline(Frozen, kw_only=False):
         items = list_field(report, steps_node, "steps", "a list of steps")
         if not items and (steps_node is None or isinstance(steps_node, ListNode)):
             report.error(steps_node or node, "empty", f"the task '{shortened(name)}' has no steps", "give it 'steps'")
-        made = [self._step(item, own, builder, late) for item in items]
-        body = SequenceBlock(name=name, children=tuple(step for step in made if step is not None))
+        steps = [self._plan_step(item, settings, builder, readable) for item in items]
+        body = SequenceBlock(name=name, children=tuple(step for step in steps if step is not None))
         contexts = tuple(builder.contexts)
-        check_growth(report, own.retry, name, contexts)  # warns if `retry.memory` can raise no memory limit
+        check_growth(report, settings.retry, name, contexts)  # warns if `retry.memory` can raise no memory limit
         parameters = builder.shared_parameters()  # must precede reading `builder.late`, which this may extend
         task = Task(
             name=name,
@@ -250,26 +257,26 @@ class _Pipeline(Frozen, kw_only=False):
             resources=reservation_of(body, contexts, builder.services.values()),
             names_env=names_env(body.steps()),
             names_mask_or_summary=names_mask_or_summary(body.steps()),
-            **builder.task_fields(own, body),  # the task's other settings, such as `retry` and `timeout_s`
+            **builder.task_fields(settings, body),  # the task's other settings, such as `retry` and `timeout_s`
         )
         check_containers(task, report, node)
         return task
 
     def with_files(
-        self, task: Task, node: MapNode, needed: Mapping[str, frozenset[str]], late: RuntimeNames | None
+        self, task: Task, node: MapNode, needed: Mapping[str, frozenset[str]], readable: RuntimeNames | None
     ) -> Task:
         """Read the `artifacts`, `files`, `reports` and `reuse` keys of a task in pipeline JSON, and return the task
         with these settings.
         """
-        node = self._with_late_texts(node, ("artifacts", "reports"), late)
+        node = self._with_runtime_expressions(node, ("artifacts", "reports"), readable)
         reader = replace(self._files_reader(), steps=tuple(task.steps()))
         parsed = reader.of_group(node.get("artifacts"), node.get("files"), node.get("reports"), needed)
         late_values = (*task.late, *parsed.late)
         task = replace(task, artifacts=parsed.artifacts, files=parsed.files, reports=parsed.reports, late=late_values)
-        names = parameter_names(node.get("reuse"), self.given, self.report)
+        names = parameter_names(node.get("reuse"), self.run_parameters, self.report)
         return with_reuse(task, node.get("reuse"), self.report, parameters=names)
 
-    def _workspace(self, node: MapNode, configured: Workspace | None) -> Workspace | None:
+    def _choose_workspace(self, node: MapNode, configured: Workspace | None) -> Workspace | None:
         """Decide whether a task's containers share a workspace, which plugins and received or stored files need."""
         workspace = configured
         if self.gets_files:
@@ -279,20 +286,22 @@ class _Pipeline(Frozen, kw_only=False):
             workspace = Workspace.SHARED
         return workspace_with_files(workspace, _files_of(node), self.report)
 
-    def _approval(self, node: MapNode, late: RuntimeNames | None) -> Approval | None:
+    def _read_approval(self, node: MapNode, readable: RuntimeNames | None) -> Approval | None:
         def render(message: Node) -> Node | None:
-            scope = replace(self.given, late=late)
-            return message if late is None else self.renderer.late_texts(message, scope, self.report)
+            scope = replace(self.run_parameters, late=readable)
+            return message if readable is None else self.renderer.late_texts(message, scope, self.report)
 
         return approval_field(self.report, node.get("approve"), render)
 
     def _files_reader(self) -> FilesReader:
-        return FilesReader(self.report, self.renderer, self.given, has_templates=False)
+        return FilesReader(self.report, self.renderer, self.run_parameters, has_templates=False)
 
-    def _matrix(self, node: MapNode, late: RuntimeNames | None) -> tuple[Matrix | None, tuple[LateValue, ...]]:
+    def _read_matrix(self, node: MapNode, readable: RuntimeNames | None) -> tuple[Matrix | None, tuple[LateValue, ...]]:
         """Return a task's matrix, and the runtime expressions that compute its lists."""
-        without_matrix = replace(late, matrix=frozenset()) if late else None  # a matrix cannot read its own values
-        scope = replace(self.given, late=without_matrix)
+        without_matrix = (
+            replace(readable, matrix=frozenset()) if readable else None
+        )  # a matrix cannot read its own values
+        scope = replace(self.run_parameters, late=without_matrix)
         matrix, lists = MatrixReader(self.report, self.renderer, scope).read(node.get("matrix"))
         at_once = count_field(self.report, node.get("maxParallel"), "maxParallel", most=limits.LEGS_MAX, least=1)
         fail_fast = boolean_field(self.report, node.get("failFast"), "failFast")
@@ -302,70 +311,74 @@ class _Pipeline(Frozen, kw_only=False):
             matrix = replace(matrix, max_parallel=at_once, fail_fast=fail_fast)
         return matrix, lists
 
-    def _with_late_texts(self, node: MapNode, keys: Iterable[str], late: RuntimeNames | None) -> MapNode:
+    def _with_runtime_expressions(self, node: MapNode, keys: Iterable[str], readable: RuntimeNames | None) -> MapNode:
         """Parse the runtime expressions in the values of `keys`, and in the node's services."""
-        if late is None:
+        if readable is None:
             return node
-        scope = replace(self.given, late=late)
+        scope = replace(self.run_parameters, late=readable)
         entries = {
             key: self.renderer.late_texts(node.entries[key], scope, self.report) for key in keys if node.get(key)
         }
         parsed = {key: item for key, item in entries.items() if item}
         node = replace(node, entries={**node.entries, **parsed})
-        return with_each_service(node, lambda service: self._with_late_texts(service, LATE_IN_SERVICES, late))
+        return with_each_service(
+            node, lambda service: self._with_runtime_expressions(service, LATE_IN_SERVICES, readable)
+        )
 
-    def _step(self, item: Node, far: SharedSettings, builder: TaskBuilder, late: RuntimeNames | None) -> Step | None:
-        """Plan one step, which inherits its task's settings, `far`. Return None unless it is a mapping with `image`."""
+    def _plan_step(
+        self, item: Node, task_settings: SharedSettings, builder: TaskBuilder, readable: RuntimeNames | None
+    ) -> Step | None:
+        """Plan one step. Return None unless it is a mapping with `image`."""
         report = self.report
         mapping = map_field(report, item, "a step")
         if mapping is None:
             return None
         node = with_canonical_keys(report, mapping, PIPELINE_SPELLINGS)
         check_keys(report, node, JSON_STEP)
-        node = self._with_late_texts(node, ("environment", "image", "agent", "cache", "settings"), late)
-        own = read_settings(node, report, SETTINGS_AT[KeyPlacement.JSON_STEP])
-        settings = own.over(far)
-        builder.add_constraints(own.constraints)
+        node = self._with_runtime_expressions(node, ("environment", "image", "agent", "cache", "settings"), readable)
+        step_settings = read_settings(node, report, SETTINGS_AT[KeyPlacement.JSON_STEP])
+        settings = step_settings.over(task_settings)
+        builder.add_constraints(step_settings.constraints)
         builder.add_services(settings.services, report, node)
-        image = self._image(node)
+        image = self._read_image(node)
         if image is None:
             return None
         step_id = builder.next_id()
         name = name_field(report, node.get("name"), node) if node.get("name") is not None else None
-        plugin = plugin_settings(node.get("settings"), report, self.renderer, self.given, has_templates=False)
-        env = {**_environment(node, report), **plugin.env}
+        plugin = plugin_settings(node.get("settings"), report, self.renderer, self.run_parameters, has_templates=False)
+        env = {**_read_environment(node, report), **plugin.env}
         # The step's variables override inherited secrets of the same name.
         secrets = without(settings.secrets, env) | dict(plugin.secrets)
         # A step gets all of the run's parameters, or only those that its task lists in `reuse.parameters`. Steps have
         # no `with` here, so the step's scope is the same as the file's.
-        step_parameters = builder.exported(self.given, of_file=self.given)
-        made = Step(
+        step_parameters = builder.exported(self.run_parameters, of_file=self.run_parameters)
+        step = Step(
             id=step_id,
             name=name or f"step {step_id}",
-            context=builder.new_context(image, settings, _auth(node.get("authConfig"), report)),
+            context=builder.new_context(image, settings, _read_auth(node.get("authConfig"), report)),
             entrypoint=command_line_field(report, node.get("entryPoint"), "entryPoint"),
             command=command_line_field(report, node.get("command"), "command"),
             env=env,
             secrets=tuple(secrets.values()),
             parameters=self.renderer.parameters(step_parameters, report, node),
             workdir=directory_field(report, node.get("workingDir"), "workingDir") or "/workspace",
-            timeout_s=own.timeout_s,
-            when=_when(node, report),
-            retries=own.tries or 0,
-            # Pistage's first release (see `may_share`) cannot choose which kinds of failure are retried.
-            retried=own.retried if builder.budget.may_share else RETRIED_DEFAULT,
+            timeout_s=step_settings.timeout_s,
+            when=_read_when(node, report),
+            retries=step_settings.tries or 0,
+            # Pistage's first release (`may_share` is false) cannot choose which kinds of failure are retried.
+            retried=step_settings.retried if builder.budget.may_share else RETRIED_DEFAULT,
             may_fail=boolean_field(report, node.get("mayFail"), "mayFail"),
             cache=self._files_reader().of_step(node.get("cache")),
             is_plugin=node.get("settings") is not None,
             **settings.fields_of(Step),
         )
-        made = builder.sharing(made, made.parameters, report, node)  # moves common parameters to the task
-        made = self.renderer.hide_secrets(made, step_parameters)  # replaces secret values with references
-        made = builder.add_late_values(made, conditions=())  # records the step's runtime expressions on the task
-        self.budget.spend_step(made, report, node)
-        return made
+        step = builder.sharing(step, step.parameters, report, node)  # moves common parameters to the task
+        step = self.renderer.hide_secrets(step, step_parameters)  # replaces secret values with references
+        step = builder.add_late_values(step, conditions=())  # records the step's runtime expressions on the task
+        self.budget.spend_step(step, report, node)
+        return step
 
-    def _image(self, node: MapNode) -> str | None:
+    def _read_image(self, node: MapNode) -> str | None:
         image = text_field(self.report, node.get("image"), "image")
         if node.get("image") is None:
             self.report.error(node, "no-image", "a step needs an 'image'", "give it 'image': '…'")
@@ -384,7 +397,7 @@ def _files_of(task: MapNode) -> dict[str, Node | None]:
     return {key: task.get(key) for key in ("artifacts", "files", "reports")}
 
 
-def _when(node: MapNode, report: DocumentReport) -> When:
+def _read_when(node: MapNode, report: DocumentReport) -> When:
     """Convert a step's `onSuccess` and `onFailure` to a `When`.
 
     - `onFailure: true` means that the step always runs.
@@ -399,7 +412,7 @@ def _when(node: MapNode, report: DocumentReport) -> When:
     return When.SUCCESS
 
 
-def _environment(node: MapNode, report: DocumentReport) -> dict[str, str]:
+def _read_environment(node: MapNode, report: DocumentReport) -> dict[str, str]:
     """Merge the variables of `environmentString` and `environment`. The latter takes precedence."""
     found: dict[str, str] = {}
     for item in list_field(report, node.get("environmentString"), "environmentString", "a list of NAME=value"):
@@ -414,7 +427,7 @@ def _environment(node: MapNode, report: DocumentReport) -> dict[str, str]:
     return found | environment_field(report, node.get("environment"), "environment")
 
 
-def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
+def _read_auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
     """Read the registry credentials in `authConfig`. Return None, meaning an anonymous pull, if it is absent or empty.
 
     Diagnostics never quote the values.
@@ -424,25 +437,27 @@ def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
     if not isinstance(node, MapNode):
         report.error(node, "wrong-kind", "authConfig must be a mapping", "give it username, password and serveraddress")
         return None
-    known = {"username": "", "password": "", "serveraddress": ""}
+    values = {"username": "", "password": "", "serveraddress": ""}
     for key, item in node.entries.items():
         name = key.replace("_", "").lower()
-        if name not in known:
+        if name not in values:
             # A "slip" is a probable mistake, and is an error in a new file. Any other unknown key is only a warning.
             # The key is a slip if it belongs to a step (such as `run` or `when`), if it is a misspelling of a valid
             # key, or if its value contains a key of a step.
-            is_slip = name in WORK | GUARDS or closest_match(name, known) or find_work(report, node.keys[key], item)
-            note = report.slip if is_slip else report.warn
-            note(
+            is_slip = name in WORK | GUARDS or closest_match(name, values) or find_work(report, node.keys[key], item)
+            add_finding = report.slip if is_slip else report.warn
+            add_finding(
                 node,
                 "unknown-key",
                 "a key of authConfig is not recognized",
-                f"the valid keys are {', '.join(known)}",
+                f"the valid keys are {', '.join(values)}",
             )
         elif isinstance(item, ScalarNode):
-            known[name] = "" if node.get(key) is None else item.text
+            values[name] = "" if node.get(key) is None else item.text
         else:
             report.error(node, "wrong-kind", f"authConfig.{name} must be a string", "write it in quotes")
-    if not any(known.values()):
+    if not any(values.values()):
         return None
-    return RegistryAuth(username=known["username"], password=known["password"], server_address=known["serveraddress"])
+    return RegistryAuth(
+        username=values["username"], password=values["password"], server_address=values["serveraddress"]
+    )

@@ -1,29 +1,23 @@
-"""Parser that turns a pipeline file with `run` or `tasks` into unrendered tasks ("groups") and steps.
+"""Parser that turns a pipeline file with `run` or `tasks` into tasks and steps, whose templates are not yet rendered.
 
-Actions and templates are resolved later, by the planner.
+A file is either a single step, or has a mapping of tasks. A task has one of five forms:
 
-A file either has a mapping of tasks, or is itself a single step (a "leaf"). A task is written as a list of steps, as a
-mapping with `steps`, as a mapping with the command of its only step, or as a mapping with `call` or only `wait`.
+    tasks:
+      lint: [{run: ruff check}]             # a list of steps
+      build: {steps: [{run: make}]}         # a mapping with `steps`
+      test: {run: make test}                # a mapping with the command of its only step
+      deploy: {call: ./deploy.yaml}         # a call of another pipeline
+      pause: {wait: …}                      # a task that only waits
 
-`report.slip` marks a probable mistake, which is an error in a new file but only a warning in a stored one
-(`report.forgives_slips`). `node.get(key)` is None if the key is absent or null, whereas `node.entries` has null values.
+`keys.levels` defines which keys each form allows. Its names, and `Definition.groups`, call a task a "group".
 
-These constants hold the keys that each form allows: `DEFINITION` for a file with tasks, `LEAF` for a single-step file,
-`GROUP` for a task with `steps`, `SHORT_GROUP` for a task with a command, `WITH_CALL` for one with `call`, and `STEP`.
-
-`COMMANDS` lists the keys that say what a step runs, by precedence: `dep`, `run`, `script`, `command`, `entrypoint`,
-`settings`, `build` and `publish`. The key `todo` marks what `pistage import` could not convert. The key `on` has two
-meanings: a file's triggers, and a step's "failure hooks", which are scripts to run after it fails.
-
-A parameter named `keys` is the mapping that holds a task's own keys and their values.
-
-The fields named `settings` hold keys such as `env`, which are listed in `SETTINGS`. They are unrelated to the key
-`settings` of a plugin step.
+`node.get(key)` is None if the key is absent or null, whereas `node.entries` has null values. `report.slip` reports a
+probable mistake, which is an error in a new file but only a warning in a stored one.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from pistage.core import limits
 from pistage.core.definition.document.fields import (
@@ -85,11 +79,11 @@ from pistage.value import Frozen, field, replace
 
 _NO_SETTINGS = MapNode(entries={}, keys={})
 #: In a single-step file, these keys apply to the implicit task rather than to the step.
-_OF_ONLY_TASK = ("artifacts", "reports", "approve", "deploys", "retires", "reuse")
+_IMPLICIT_TASK_KEYS = ("artifacts", "reports", "approve", "deploys", "retires", "reuse")
 #: In a single-step file, these keys apply to the file, as they do in a file with tasks.
-_OF_FILE = DEFINITION.keys - {*TASKS_KEYS, "image", "description"}
+_FILE_KEYS = DEFINITION.keys - {*TASKS_KEYS, "image", "description"}
 #: In a single-step file, these keys belong to the file or its implicit task. All others belong to the step.
-_NOT_OF_ONLY_STEP = _OF_FILE | {*_OF_ONLY_TASK}
+_NON_STEP_KEYS = _FILE_KEYS | {*_IMPLICIT_TASK_KEYS}
 
 #: The steps whose container a pipeline cannot configure, with the reason.
 _WITHOUT_CONTAINER = {
@@ -105,9 +99,9 @@ class StepSource(Frozen):
     name: str | None
     dep: ScalarNode | None
     with_: MapNode | None
-    on: MapNode | None
+    on: MapNode | None  # its failure hooks, which are scripts to run after it fails
     is_async: bool
-    settings: MapNode
+    settings: MapNode  # the keys in `SETTINGS`, such as `env`; unrelated to the key `settings` of a plugin
     remote: RemoteFile | None = None  # set if `dep` is the name of a file of another repository
     may_fail: bool = False
     shell: ShellSetting = field(default_factory=ShellSetting)  # merged with the shell of its task and its file
@@ -130,7 +124,7 @@ class StepSource(Frozen):
 
 
 class TaskSource(Frozen):
-    """A task ("group" in identifiers) as written in a pipeline file, before its templates are rendered."""
+    """A task as written in a pipeline file, before its templates are rendered."""
 
     name: str
     node: SourcePosition
@@ -182,6 +176,12 @@ class Definition(Frozen):
     invalid_tasks: tuple[str, ...] = ()  # the tasks that are missing from `groups` because of their errors
 
 
+class _Placeholder(NamedTuple):
+    """An item of `steps` that has a `todo` instead of a command."""
+
+    message: str
+
+
 def parse_pistages(
     root: MapNode,
     report: DocumentReport,
@@ -204,29 +204,29 @@ def parse_pistages(
     with_ = map_field(report, root.get("with"), "with")
     # `has_time` allows an input's default to be the time of a schedule, as in `{{ .schedule.date }}`.
     inputs = inputs_field(report, root.get("inputs"), with_, has_time=True)
-    triggers, failure_hooks = parts_of_on(root)
+    triggers, failure_hooks = parts_of_on(root)  # `on` holds the file's triggers, and its only step's failure hooks
     events = events_field(report, triggers)
     check_events(report, triggers, events)
-    _blocking_todos(root, report, has_work=True)  # a top-level `todo` is only a warning
-    groups = _groups(root, tasks_key, report) if tasks_key else _leaf(root, failure_hooks, report)
+    _report_todos(root, report, has_work=True)  # a top-level `todo` is only a warning
+    tasks = _parse_tasks(root, tasks_key, report) if tasks_key else _parse_single_step_file(root, failure_hooks, report)
     shell = read_shell_setting(root, report)
-    groups = tuple(replace(group, steps=_with_shell(group.steps, shell, report)) for group in groups)
-    if name is None or not groups:
+    tasks = tuple(replace(task, steps=_with_shell(task.steps, shell, report)) for task in tasks)
+    if name is None or not tasks:
         return None
     return Definition(
         name=name,
         node=root,
         report=report,
-        groups=tuple(_with_normalized_paths(group, file, remote) for group in groups) if file else groups,
+        groups=tuple(_with_normalized_paths(task, file, remote) for task in tasks) if file else tasks,
         inputs=inputs,
         with_=with_,
         is_async=is_async,
         image=root.get("image") if tasks_key else None,
         when=root.get("when"),
-        settings=_settings(root),
+        settings=_settings_in(root),
         node_count=sum(1 for _ in walk_nodes(root)),
         events=events,
-        invalid_tasks=_invalid_tasks(root.get(tasks_key), groups) if tasks_key else (),
+        invalid_tasks=_invalid_tasks(root.get(tasks_key), tasks) if tasks_key else (),
     )
 
 
@@ -247,11 +247,11 @@ def unparsed_json(name: str, root: MapNode, report: DocumentReport) -> Definitio
     )
 
 
-def _blocking_todos(node: MapNode, report: DocumentReport, *, has_work: bool) -> tuple[str, ...]:
+def _report_todos(node: MapNode, report: DocumentReport, *, has_work: bool) -> tuple[str, ...]:
     """Report any `todo` key in `node`, and return its messages if the node is only a placeholder for unfinished work.
 
-    `has_work` is true if the node also has a command or steps. The `todo` is then only a warning, and the result is
-    empty. A placeholder is an error. With `defers_todos` it is a warning too, and its task fails during the run.
+    A `todo` marks what `pistage import` could not convert. If the node also has a command or steps (`has_work`), it is
+    only a warning. A placeholder is an error, except that with `defers_todos` its task fails during the run instead.
     """
     todo = node.entries.get("todo")
     if todo is None:
@@ -280,7 +280,7 @@ def _with_shell(steps: tuple[StepSource, ...], outer: ShellSetting, report: Docu
     return merged
 
 
-def _with_normalized_paths(group: TaskSource, file: str, remote: RemoteFile | None) -> TaskSource:
+def _with_normalized_paths(task: TaskSource, file: str, remote: RemoteFile | None) -> TaskSource:
     """Normalize each `dep` or `call` that is a path relative to `file`, so that a file always has the same name."""
 
     def normalized(step: StepSource) -> StepSource:
@@ -291,71 +291,72 @@ def _with_normalized_paths(group: TaskSource, file: str, remote: RemoteFile | No
         sibling = replace(remote, path=path_of(text)) if remote else None
         return replace(step, dep=replace(step.dep, text=sibling.name if sibling else text), remote=sibling)
 
-    steps = tuple(map(normalized, group.steps))
-    return replace(group, steps=steps, call=normalized(group.call) if group.call else None)
+    steps = tuple(map(normalized, task.steps))
+    return replace(task, steps=steps, call=normalized(task.call) if task.call else None)
 
 
-def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[TaskSource, ...]:
+def _parse_single_step_file(
+    root: MapNode, failure_hooks: Node | None, report: DocumentReport
+) -> tuple[TaskSource, ...]:
     """Parse a pipeline file that consists of a single top-level step into one task named `main`.
 
-    Settings such as `env` are not copied to the task, and remain settings of the file. `on` is the part of the file's
-    `on` that belongs to the step: its failure hooks, without the triggers.
+    Settings such as `env` are not copied to the task, and remain settings of the file.
     """
-    body = root.without(*_NOT_OF_ONLY_STEP)
-    if on is not None:
-        body = replace(body, entries={**body.entries, "on": on})
-    step = _step(body, report)
+    body = root.without(*_NON_STEP_KEYS)
+    if failure_hooks is not None:
+        body = replace(body, entries={**body.entries, "on": failure_hooks})
+    step = _parse_step(body, report)
     if step is None:
         return ()
     step = replace(step, env_beside=root.get("env"))
-    of_task: dict[str, Any] = {key: root.get(key) for key in _OF_ONLY_TASK}
+    of_task: dict[str, Any] = {key: root.get(key) for key in _IMPLICIT_TASK_KEYS}
     return (TaskSource(name="main", node=root, steps=(step,), **of_task),)
 
 
-def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[TaskSource, ...]:
+def _parse_tasks(root: MapNode, key: str, report: DocumentReport) -> tuple[TaskSource, ...]:
     node = root.entries[key]
     if is_null(node):
         report.error(root.keys[key], "empty", f"{key} is empty", "add a task, such as 'main:' with a list of steps")
         return ()
-    tasks = map_field(report, node, key, "a mapping of tasks")
-    if tasks is None:
+    tasks_node = map_field(report, node, key, "a mapping of tasks")
+    if tasks_node is None:
         return ()
-    if not tasks.entries:
-        report.error(tasks, "empty", f"{key} is empty", "add a task, such as 'main:' with a list of steps")
-    parsed = [_group(name, tasks, report) for name in tasks.entries]
-    groups = [group for group in parsed if group is not None]
-    first_by_name = {group.name: group for group in reversed(groups)}
-    for group in groups:
-        if first_by_name[group.name] is not group:  # the keys differ only in their kind of space
-            report.error(group.node, "repeated-name", f"two tasks are called '{group.name}'", "rename one of them")
-    return tuple(groups)
+    if not tasks_node.entries:
+        report.error(tasks_node, "empty", f"{key} is empty", "add a task, such as 'main:' with a list of steps")
+    parsed = [_parse_task(name, tasks_node, report) for name in tasks_node.entries]
+    tasks = [task for task in parsed if task is not None]
+    first_by_name = {task.name: task for task in reversed(tasks)}
+    for task in tasks:
+        if first_by_name[task.name] is not task:  # the keys differ only in their kind of space
+            report.error(task.node, "repeated-name", f"two tasks are called '{task.name}'", "rename one of them")
+    return tuple(tasks)
 
 
-def _invalid_tasks(tasks: Node | None, groups: tuple[TaskSource, ...]) -> tuple[str, ...]:
-    parsed = {group.name for group in groups}
-    written = map(with_plain_spaces, tasks.entries) if isinstance(tasks, MapNode) else ()
+def _invalid_tasks(tasks_node: Node | None, tasks: tuple[TaskSource, ...]) -> tuple[str, ...]:
+    parsed = {task.name for task in tasks}
+    written = map(with_plain_spaces, tasks_node.entries) if isinstance(tasks_node, MapNode) else ()
     return tuple(name for name in written if name not in parsed)
 
 
-def _group(name: str, tasks: MapNode, report: DocumentReport) -> TaskSource | None:
+def _parse_task(name: str, tasks_node: MapNode, report: DocumentReport) -> TaskSource | None:
     """Parse the task `name`, in whichever form it is written. Return None after an error that invalidates it."""
     if problem := problem_of_name(name):
-        report.error(tasks.keys[name], "bad-name", f"the name of a task {problem}", HINT)
-    node = tasks.entries[name]
+        report.error(tasks_node.keys[name], "bad-name", f"the name of a task {problem}", HINT)
+    node = tasks_node.entries[name]
     match node:
         case ListNode():
             # The whole task is its list of steps, so it has no keys of its own.
-            return _group_from_step_list(name, steps=node, node=node, report=report, keys=_NO_SETTINGS)
+            return _task_from_step_list(name, steps=node, position=node, report=report, task_keys=_NO_SETTINGS)
         case MapNode() if node.get("call") and not any(node.get(key) for key in ("steps", *COMMANDS)):
-            return _calling_group(name, node, report)
+            return _task_from_call(name, node, report)
         case MapNode():
             if node.get("call") is not None:
                 _report_ignored_call(node, report)
-            return _group_from_mapping(name, node, tasks.keys[name], report)
+            return _task_from_mapping(name, node, tasks_node.keys[name], report)
         case _:
             hint = "give it a list of steps: '- run: …' or '- dep: …'"
             if node.text == "":
-                report.error(tasks.keys[name], "empty", f"the task '{name}' is empty", hint)
+                report.error(tasks_node.keys[name], "empty", f"the task '{name}' is empty", hint)
             else:
                 message = f"a task must be a list of steps or a mapping with 'steps', not {describe_node(node)}"
                 report.error(node, "wrong-kind", message, hint)
@@ -372,13 +373,13 @@ def _report_ignored_call(node: MapNode, report: DocumentReport) -> None:
     add_finding(node.keys["call"], "misplaced-key", message, hint)
 
 
-def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSource | None:
+def _task_from_call(name: str, node: MapNode, report: DocumentReport) -> TaskSource | None:
     """Parse a task with `call`.
 
     Keys outside `SHORT_GROUP` are reported as unknown. Those in it that `WITH_CALL` lacks get a more specific error.
     """
     check_keys(report, node, SHORT_GROUP)
-    _blocking_todos(node, report, has_work=True)
+    _report_todos(node, report, has_work=True)
     ineffective = [key for key in node.entries if key in SHORT_GROUP.keys - WITH_CALL and node.get(key) is not None]
     for key in ineffective:
         hint = "write it in the called pipeline, and pass values in 'with'; or in a task that this one needs"
@@ -395,108 +396,108 @@ def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSour
     dep = normalised_reference(callee)
     with_ = map_field(report, node.get("with"), "with")
     call = StepSource(node=node, name=None, dep=dep, with_=with_, on=None, is_async=False, settings=_NO_SETTINGS)
-    group = _build_group(name, (), node, report, keys=node.without(*ineffective))
-    return replace(group, call=replace(call, remote=remote))
+    task = _build_task(name, (), node, report, task_keys=node.without(*ineffective))
+    return replace(task, call=replace(call, remote=remote))
 
 
-def _group_from_mapping(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> TaskSource | None:
+def _task_from_mapping(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> TaskSource | None:
     """Parse a task written as a mapping, which has either `steps` or the command of its only step."""
     has_work = any(node.get(key) is not None for key in ("steps", *COMMANDS))
-    if todos := _blocking_todos(node, report, has_work=has_work):
-        return replace(_build_group(name, (), node, report, keys=node), todos=todos)
+    if todos := _report_todos(node, report, has_work=has_work):
+        return replace(_build_task(name, (), node, report, task_keys=node), todos=todos)
     has_steps_key = "steps" in node.entries
     if not has_steps_key and _command_keys(node):
-        return _group_from_command(name, node, report)
+        return _task_from_command(name, node, report)
     if not has_steps_key and node.get("wait") is not None:  # a task that only waits
         check_keys(report, node, GROUP)
-        return _build_group(name, (), node, report, keys=node)
+        return _build_task(name, (), node, report, task_keys=node)
     # A task with a misspelled `run` was meant to have a command, so check it against the keys of that form.
     check_keys(report, node, SHORT_GROUP if not has_steps_key and misspelt_run(node.keys) else GROUP)
     if node.get("steps") is None:
         hint = "write 'run: …' with a command, or 'steps:' with a list"
         report.error(at, "no-steps", f"the task '{name}' has no 'steps'", hint)
         return None
-    return _group_from_step_list(name, node.entries["steps"], node, report, keys=node)
+    return _task_from_step_list(name, node.entries["steps"], node, report, task_keys=node)
 
 
-def _group_from_command(name: str, node: MapNode, report: DocumentReport) -> TaskSource | None:
+def _task_from_command(name: str, node: MapNode, report: DocumentReport) -> TaskSource | None:
     """Parse a task that has the command of its only step directly, such as `test: {run: make test}`."""
     check_keys(report, node, SHORT_GROUP)
     keys_of_task = GROUP.keys - {"image", "cache"}  # these two go to the only step
-    step = _step(node.without(*keys_of_task), report)
+    step = _parse_step(node.without(*keys_of_task), report)
     if step is None:
         return None
     step = replace(step, env_beside=node.get("env"))
-    return _build_group(name, (step,), node, report, keys=node)
+    return _build_task(name, (step,), node, report, task_keys=node)
 
 
-def _group_from_step_list(
-    name: str, steps: Node, node: SourcePosition, report: DocumentReport, keys: MapNode
+def _task_from_step_list(
+    name: str, steps: Node, position: SourcePosition, report: DocumentReport, task_keys: MapNode
 ) -> TaskSource | None:
-    """Parse a task that has a list of `steps`. `keys` holds the task's other keys."""
+    """Parse a task that has a list of `steps`."""
     items = list_field(report, steps, f"the task '{name}'", "a list of steps")
     if not items:
         if isinstance(steps, ListNode):
             report.error(steps, "empty", f"the task '{name}' is empty", "give it a step: '- run: …' or '- dep: …'")
         return None
-    parsed = [_listed_step(item, report) for item in items]
+    parsed = [_parse_list_item(item, report) for item in items]
     valid_steps = [one for one in parsed if isinstance(one, StepSource)]
-    todo_messages = tuple(one for one in parsed if isinstance(one, str))
-    if valid_steps and keys.get("cache") is not None:  # the task's cache moves to its first step
-        first_with_cache = with_cache_of_task(keys, [step.node for step in valid_steps], report)
+    todo_messages = tuple(one.message for one in parsed if isinstance(one, _Placeholder))
+    if valid_steps and task_keys.get("cache") is not None:  # the task's cache moves to its first step
+        first_with_cache = with_cache_of_task(task_keys, [step.node for step in valid_steps], report)
         valid_steps[0] = replace(valid_steps[0], node=first_with_cache)
-    group = _build_group(name, tuple(valid_steps), node, report, keys)
-    return replace(group, todos=todo_messages)
+    task = _build_task(name, tuple(valid_steps), position, report, task_keys)
+    return replace(task, todos=todo_messages)
 
 
-def _build_group(
-    name: str, steps: tuple[StepSource, ...], node: SourcePosition, report: DocumentReport, keys: MapNode
+def _build_task(
+    name: str, steps: tuple[StepSource, ...], position: SourcePosition, report: DocumentReport, task_keys: MapNode
 ) -> TaskSource:
-    """Build a task from its parsed `steps` and its own `keys`. `node` is its position in the file."""
-    needs = [need for need in _needs(keys, report) if text_field(report, need, "needs") is not None]
-    shell = read_shell_setting(keys, report)
+    """Build a task from its parsed `steps` and its other keys."""
+    needs = [need for need in _read_needs(task_keys, report) if text_field(report, need, "needs") is not None]
+    shell = read_shell_setting(task_keys, report)
     return TaskSource(
         name=with_plain_spaces(name),
-        node=node,
+        node=position,
         steps=tuple(replace(step, shell=step.shell.over(shell)) if step.node.get("run") else step for step in steps),
         needs=tuple(normalised_reference(need) for need in needs if isinstance(need, ScalarNode)),
-        when=keys.get("when"),
-        image=keys.get("image") if "steps" in keys.entries else None,  # otherwise it belongs to the only step
-        settings=_settings(keys),
-        outputs=outputs_field(report, keys.get("outputs")),
-        matrix=keys.get("matrix"),
-        max_parallel=count_field(report, keys.get("max_parallel"), "max_parallel", most=limits.LEGS_MAX, least=1),
-        fail_fast=boolean_field(report, keys.get("fail_fast"), "fail_fast"),
-        may_fail=boolean_field(report, keys.get("may_fail"), "may_fail"),
-        artifacts=keys.get("artifacts"),
-        files=keys.get("files"),
-        reports=keys.get("reports"),
-        approve=keys.get("approve"),
-        wait=wait_before_steps(keys, report) if steps else keys.get("wait"),
-        deploys=keys.get("deploys"),
-        retires=keys.get("retires"),
-        reuse=keys.get("reuse"),
-        concurrency=keys.get("concurrency"),
-        paths=check_paths(report, keys.get("paths"), task_paths_field(report, keys.get("paths"))),
-        split=keys.get("split"),
-        changed=_changed(keys.get("changed"), report),
-        checkout=keys.get("checkout"),
+        when=task_keys.get("when"),
+        image=task_keys.get("image") if "steps" in task_keys.entries else None,  # otherwise it belongs to the only step
+        settings=_settings_in(task_keys),
+        outputs=outputs_field(report, task_keys.get("outputs")),
+        matrix=task_keys.get("matrix"),
+        max_parallel=count_field(report, task_keys.get("max_parallel"), "max_parallel", most=limits.LEGS_MAX, least=1),
+        fail_fast=boolean_field(report, task_keys.get("fail_fast"), "fail_fast"),
+        may_fail=boolean_field(report, task_keys.get("may_fail"), "may_fail"),
+        artifacts=task_keys.get("artifacts"),
+        files=task_keys.get("files"),
+        reports=task_keys.get("reports"),
+        approve=task_keys.get("approve"),
+        wait=wait_before_steps(task_keys, report) if steps else task_keys.get("wait"),
+        deploys=task_keys.get("deploys"),
+        retires=task_keys.get("retires"),
+        reuse=task_keys.get("reuse"),
+        concurrency=task_keys.get("concurrency"),
+        paths=check_paths(report, task_keys.get("paths"), task_paths_field(report, task_keys.get("paths"))),
+        split=task_keys.get("split"),
+        changed=_read_changed(task_keys.get("changed"), report),
+        checkout=task_keys.get("checkout"),
     )
 
 
-def _changed(node: Node | None, report: DocumentReport) -> ChangeCondition | None:
+def _read_changed(node: Node | None, report: DocumentReport) -> ChangeCondition | None:
     if (changed := changed_field(report, node)) is not None:
         check_paths(report, node.get("files") if isinstance(node, MapNode) else node, changed.files, "changed")
     return changed
 
 
-def _needs(keys: MapNode, report: DocumentReport) -> tuple[Node, ...]:
-    node = keys.get("needs")
+def _read_needs(task_keys: MapNode, report: DocumentReport) -> tuple[Node, ...]:
+    node = task_keys.get("needs")
     return (node,) if isinstance(node, ScalarNode) else list_field(report, node, "needs", "a list of tasks")
 
 
-def _listed_step(node: Node, report: DocumentReport) -> StepSource | str | None:
-    """Parse an item of `steps`. For a placeholder, return the message of its `todo`. Return None after an error."""
+def _parse_list_item(node: Node, report: DocumentReport) -> StepSource | _Placeholder | None:
+    """Parse an item of `steps`. Return None after an error."""
     if not isinstance(node, MapNode):
         hint = hint_for_step(node.text) if isinstance(node, ScalarNode) and node.text else None
         report.error(
@@ -504,10 +505,10 @@ def _listed_step(node: Node, report: DocumentReport) -> StepSource | str | None:
         )
         return None
     check_keys(report, node, STEP)
-    if todos := _blocking_todos(node, report, has_work=any(node.get(key) is not None for key in COMMANDS)):
-        return todos[0]
+    if todos := _report_todos(node, report, has_work=any(node.get(key) is not None for key in COMMANDS)):
+        return _Placeholder(todos[0])
     _check_keys_that_need_run(node, report)
-    return _step(node, report)
+    return _parse_step(node, report)
 
 
 def _check_keys_that_need_run(node: MapNode, report: DocumentReport) -> None:
@@ -521,11 +522,11 @@ def _check_keys_that_need_run(node: MapNode, report: DocumentReport) -> None:
         )
 
 
-def _step(node: MapNode, report: DocumentReport) -> StepSource | None:
+def _parse_step(node: MapNode, report: DocumentReport) -> StepSource | None:
     """Parse one step. This checks only the types of its values; their content is checked after rendering."""
     dep = node.get("dep")
     name = name_field(report, node.get("name"), node) if node.get("name") is not None else None
-    has_valid_texts = _check_texts(node, report)
+    has_valid_texts = _check_image_and_run(node, report)
     has_valid_command = _check_command(node, report)
     if dep is not None and text_field(report, dep, "dep") is None:
         return None
@@ -534,23 +535,23 @@ def _step(node: MapNode, report: DocumentReport) -> StepSource | None:
         name=name,
         dep=normalised_reference(dep) if isinstance(dep, ScalarNode) else None,
         with_=map_field(report, node.get("with"), "with"),
-        on=_on(node.get("on"), report),
+        on=_read_failure_hooks(node.get("on"), report),
         is_async=boolean_field(report, node.get("async"), "async"),
-        settings=_settings(node),
+        settings=_settings_in(node),
         may_fail=boolean_field(report, node.get("may_fail"), "may_fail"),
         shell=read_shell_setting(node, report) if node.get("run") else ShellSetting(),
     )
     return step if has_valid_texts and has_valid_command else None
 
 
-def _on(node: Node | None, report: DocumentReport) -> MapNode | None:
+def _read_failure_hooks(node: Node | None, report: DocumentReport) -> MapNode | None:
     if node is None or isinstance(node, MapNode):
         return node
     wrong_kind(report, node, "on", "a mapping with 'retry', 'reentry' or 'failed'", TRIGGERS_HINT)
     return None
 
 
-def _check_texts(node: MapNode, report: DocumentReport) -> bool:
+def _check_image_and_run(node: MapNode, report: DocumentReport) -> bool:
     """Check the types of a step's `image` and `run`. Return whether both are valid or absent."""
     image = node.get("image")
     run = node.get("run")
@@ -560,7 +561,7 @@ def _check_texts(node: MapNode, report: DocumentReport) -> bool:
 
 
 def _command_keys(node: MapNode) -> list[str]:
-    """Return the keys that say what a step runs, in the order of `COMMANDS`. The first one takes effect."""
+    """Return the keys that say what a step runs, such as `dep` or `run`, by precedence. The first one takes effect."""
     return [key for key in COMMANDS if node.get(key) is not None]
 
 
@@ -598,14 +599,12 @@ def _report_ignored_build(node: MapNode, key: str, command_key: str, report: Doc
 def _check_command(node: MapNode, report: DocumentReport) -> bool:
     """Check that a step says what to run, and in only one way. Return whether the step can be planned."""
     _check_build(node, report)
-    # Those of `dep`, `run`, `script`, `command` and `entrypoint` that the step has, in this order.
-    present = [key for key in _command_keys(node) if key not in {"settings", *_WITHOUT_CONTAINER}]
-    if not present and _command_keys(node):
-        # The step builds or publishes an image, or is a plugin. `check_script` rejects a stray key such as `language`.
-        return check_script(node, report)
-    if not present:
+    command_keys = _command_keys(node)
+    if not command_keys:
         _report_missing_command(node, report)
         return False
+    # These are `dep`, `run`, `script`, `command` and `entrypoint`. A plugin, `build` or `publish` needs none of them.
+    present = [key for key in command_keys if key not in {"settings", *_WITHOUT_CONTAINER}]
     return _check_conflicting_commands(node, present, report) and check_script(node, report)
 
 
@@ -648,6 +647,6 @@ def _check_conflicting_commands(node: MapNode, present: list[str], report: Docum
     return True
 
 
-def _settings(node: MapNode) -> MapNode:
+def _settings_in(node: MapNode) -> MapNode:
     """Return `node` with only the keys that are in `SETTINGS`."""
     return node.without(*(node.entries.keys() - SETTINGS))

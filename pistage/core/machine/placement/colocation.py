@@ -1,7 +1,9 @@
-"""Finds the agent of co-located tasks (a "gang"): tasks of a run that share networks or volumes, and so must share an
-agent.
+"""Finds the agent of a "gang": the co-located tasks of a run, which share networks or volumes and thus an agent.
 
-The `gang` column of a task names its group, and is NULL for a task that shares nothing. Other modules embed the SQL
+For example, `build` and `test` mount the same volume. Once `build` has run on an agent, `test` must run there too, and
+that agent is needed until `test` has finished.
+
+The `gang` column of a task names its gang, and is NULL for a task that shares nothing. Other modules embed the SQL
 expressions below in queries that provide a row named `task` or `agent`.
 """
 
@@ -23,29 +25,32 @@ ORDER BY attempt.fence DESC, attempt.id DESC LIMIT 1)
 """
 #: SQL expression: whether co-located tasks stay with the agent in an `agent` row.
 PINS_TASKS: Final = "(agent.state = 'up' AND agent.drain_phase IS NOT 'released')"
-#: SQL expression: whether unfinished tasks need networks or volumes on the agent in an `agent` row.
-#:
-#: `IIF` chooses the faster of two queries. `ONCE` is NULL for an ordinary agent, and is set for a one-task agent.
-#:
-#: - `agent.id IN (...)` is for an ordinary agent, which may have a long history of attempts. It lists the unfinished
-#:   gangs of all running runs, and looks for this agent among their agents. A gang without an agent gives '', because a
-#:   NULL in the list would turn the result false into NULL.
-#: - `EXISTS (...)` is for a one-task agent, which has few attempts and is checked very often. It lists the gangs of the
-#:   agent's attempts, and looks for a gang that is still on this agent and has an unfinished task.
-#:
-#: Both queries name their list of gangs `task`, because `COLOCATION_AGENT` reads `task.run_id` and `task.gang`.
-#: `CROSS JOIN` makes SQLite read the left table first.
-IS_NEEDED: Final = f"""IIF({ONCE} IS NULL,
-agent.id IN (SELECT COALESCE({COLOCATION_AGENT}, '') FROM (
+
+# The next two expressions answer the same question, and `IS_NEEDED` chooses the faster one. Both name their list of
+# gangs `task`, because `COLOCATION_AGENT` reads that alias. `CROSS JOIN` makes SQLite read the left table first.
+
+# Starts from the unfinished gangs of all running runs, because an ordinary agent may have very many past attempts.
+# A gang without an agent gives '', because a NULL in the list would turn the result false into NULL.
+_IS_NEEDED_BY_RUNS: Final = f"""agent.id IN (SELECT COALESCE({COLOCATION_AGENT}, '') FROM (
   SELECT DISTINCT task.run_id, task.gang FROM run CROSS JOIN task ON task.run_id = run.id
-  WHERE run.state = 'running' AND task.gang IS NOT NULL AND task.finished_at IS NULL) AS task),
-EXISTS (SELECT 1 FROM (
+  WHERE run.state = 'running' AND task.gang IS NOT NULL AND task.finished_at IS NULL) AS task)"""
+
+# Starts from the gangs of the agent's own attempts, because a one-task agent has few, and is checked very often.
+_IS_NEEDED_BY_OWN_ATTEMPTS: Final = f"""EXISTS (SELECT 1 FROM (
   SELECT DISTINCT run_id, gang FROM attempt CROSS JOIN task USING (run_id, position)
   WHERE attempt.agent_id = agent.id AND gang IS NOT NULL) AS task
   WHERE agent.id = {COLOCATION_AGENT} AND EXISTS (
     SELECT 1 FROM task AS member
-    WHERE member.run_id = task.run_id AND member.gang = task.gang AND member.finished_at IS NULL)))
+    WHERE member.run_id = task.run_id AND member.gang = task.gang AND member.finished_at IS NULL))"""
+
+_IS_ORDINARY_AGENT: Final = f"{ONCE} IS NULL"  # as opposed to a one-task agent
+
+#: SQL expression: whether unfinished tasks need networks or volumes on the agent in an `agent` row.
+IS_NEEDED: Final = f"""IIF({_IS_ORDINARY_AGENT},
+{_IS_NEEDED_BY_RUNS},
+{_IS_NEEDED_BY_OWN_ATTEMPTS})
 """
+
 #: SQL expression: whether the agent in an `agent` row has unfinished attempts.
 IS_BUSY: Final = "EXISTS (SELECT 1 FROM attempt WHERE agent_id = agent.id AND state IN ('queued', 'running'))"
 #: SQL expression: whether stopping the agent in an `agent` row would affect no run.

@@ -1,12 +1,7 @@
 """Queries for artifacts, checkpoints and caches: a task's input files, size limits, and eviction.
 
 A "bundle" is the stored files of one artifact or cache, and is named by a digest. A checkpoint is an artifact from
-which the next attempt can resume. A cache is identified by the nine columns of `CACHE_KEY`: project, pipeline,
-is_untrusted, stranger, action, repository_id, git_ref, key and files_hash. `stranger` keeps the caches of different
-untrusted runs apart, and is '' for a trusted cache. `action` does the same for registered actions, so that a pipeline
-cannot plant files that are used with an action's secrets. `key` is the cache's name in the pipeline file.
-
-`@reads_details` makes a query also work for a run whose details history compaction has compressed.
+which the next attempt can resume. `cache_sql` describes how a cache is identified.
 """
 
 from __future__ import annotations
@@ -22,50 +17,24 @@ from pistage.core import limits
 from pistage.core.commands import ArtifactKey, ArtifactStored, CacheKey
 from pistage.core.features import Feature
 from pistage.core.machine.history.details import ARTIFACT_TASK
-from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY, IS_CHECKOUT
+from pistage.core.machine.runs.artifacts_and_caches import IS_CHECKOUT
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, CacheOwner, cache_owner
 from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
 from pistage.core.machine.runs.uploaded_trees import IS_TREE
 from pistage.core.model import State
-from pistage.core.plans.build_storage import LAYERS_KEY
-from pistage.core.plans.git import BRANCHES, UPLOADED_TREE
+from pistage.core.plans.git import UPLOADED_TREE
 from pistage.core.plans.job_directories import JobAliases, directory_of_leg
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.artifact_sources import ArtifactSource, sources_of
+from pistage.master.state.queries.cache_sql import BEST_CACHE, CACHE_PAGE, EVICTION_ORDER, PAGE_START
 from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.queries.job_artifacts import merged_files
 from pistage.value import Frozen, asdict
 from pistage.wire import StoredFiles
 
-# Finds a checkpoint stored by an earlier attempt, or by an earlier run in the chain of retries.
-# ?1 is the run, ?2 the task's name, ?3 the artifact's name, and ?4 how many retries to go back at most. `tried` lists
-# the run itself with the `age` 0, the run that it retries with the age 1, and so on. The lowest age wins.
-_RESUMED: Final = """
-WITH RECURSIVE tried (run_id, age) AS (
-  SELECT ?1, 0 UNION ALL SELECT run.retry_of, age + 1 FROM tried JOIN run ON run.id = tried.run_id
-  WHERE run.retry_of IS NOT NULL AND age < ?4)
-SELECT artifact.bundle
-FROM tried JOIN task ON task.run_id = tried.run_id AND task.name = ?2
-JOIN artifact ON artifact.run_id = task.run_id AND artifact.position = task.position AND artifact.name = ?3
-ORDER BY tried.age LIMIT 1
-"""
-_TRIES_MAX: Final = 100
-
-
-# Each task's "home" is the run that executed it. If a retry or `reuse` took the result from an earlier run, `kept_from`
-# is that run, and `kept_position` is the task's position there.
-_HOMES: Final = """
-SELECT name, COALESCE(kept_position, position) AS position, COALESCE(kept_from, run_id) AS home
-FROM task WHERE run_id = ?
-"""
-# Selects the task name and the artifact name of every artifact that a run has stored, even if it is deleted by now.
-_EVER_STORED: Final = """
-SELECT DISTINCT json_extract(fields, '$.task'), json_extract(fields, '$.name')
-FROM event WHERE run_id = ? AND kind = 'artifact_stored'
-"""
-_STILL_STORED: Final = "SELECT position, name FROM artifact WHERE run_id = ?"
+# --- a task's input files ---
 
 
 class MissingArtifactError(PistageError):
@@ -103,20 +72,20 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
     found: list[StoredFiles] = []
     absent: set[tuple[str, str]] = set()
     aliases = JobAliases(task)
-    for one in task.files:
-        sources = await sources_of(snapshot, run_id, one.task, one.artifact)
+    for wanted in task.files:
+        sources = await sources_of(snapshot, run_id, wanted.task, wanted.artifact)
         absent |= {(source.task, source.artifact) for source in sources if not source.bundle}
-        if one.keeps_paths:  # the files of all producing jobs are merged at their original paths
-            found += await merged_files(snapshot, run_id, task.name, sources, f"{one.task}.{one.artifact}")
+        if wanted.keeps_paths:  # the files of all producing jobs are merged at their original paths
+            found += await merged_files(snapshot, run_id, task.name, sources, f"{wanted.task}.{wanted.artifact}")
         else:
-            found += (_in_directory(one.directory, source, aliases) for source in sources if source.bundle)
+            found += (_in_directory(wanted.directory, source, aliases) for source in sources if source.bundle)
     if absent:
         deleted = absent & await removed_artifacts(snapshot, run_id)
         if deleted:
             raise MissingArtifactError(*min(deleted))
     for artifact in task.artifacts:
         if artifact.is_resumed:
-            bundle = await snapshot.value(_RESUMED, (run_id, task.name, artifact.name, _TRIES_MAX))
+            bundle = await snapshot.value(_LATEST_CHECKPOINT, (run_id, task.name, artifact.name, _RETRIES_SEARCHED_MAX))
             if bundle is not None:
                 found.append(StoredFiles(directory="", bundle=str(bundle)))  # "" keeps the files' original paths
     return tuple(found)
@@ -131,6 +100,38 @@ def _in_directory(directory: str, source: ArtifactSource, aliases: JobAliases) -
     path = posixpath.join(directory, *(directory_of_leg(matrix, job) for matrix, job, _ in source.jobs))
     alias = posixpath.join(directory, *(aliases.alias_of(matrix, job) for matrix, job, _ in source.jobs))
     return StoredFiles(directory=path or ".", bundle=source.bundle, alias="" if alias == path else alias)
+
+
+# Finds a checkpoint stored by an earlier attempt, or by an earlier run in the chain of retries.
+# ?1 is the run, ?2 the task's name, ?3 the artifact's name, and ?4 how many retries to go back at most. `tried` lists
+# the run itself with the `age` 0, the run that it retries with the age 1, and so on. The lowest age wins.
+_LATEST_CHECKPOINT: Final = """
+WITH RECURSIVE tried (run_id, age) AS (
+  SELECT ?1, 0 UNION ALL SELECT run.retry_of, age + 1 FROM tried JOIN run ON run.id = tried.run_id
+  WHERE run.retry_of IS NOT NULL AND age < ?4)
+SELECT artifact.bundle
+FROM tried JOIN task ON task.run_id = tried.run_id AND task.name = ?2
+JOIN artifact ON artifact.run_id = task.run_id AND artifact.position = task.position AND artifact.name = ?3
+ORDER BY tried.age LIMIT 1
+"""
+_RETRIES_SEARCHED_MAX: Final = 100
+
+
+# Each task's "home" is the run that executed it. If a retry or `reuse` took the result from an earlier run, `kept_from`
+# is that run, and `kept_position` is the task's position there.
+_HOMES: Final = """
+SELECT name, COALESCE(kept_position, position) AS position, COALESCE(kept_from, run_id) AS home
+FROM task WHERE run_id = ?
+"""
+# Selects the task name and the artifact name of every artifact that a run has stored, even if it is deleted by now.
+_EVER_STORED: Final = """
+SELECT DISTINCT json_extract(fields, '$.task'), json_extract(fields, '$.name')
+FROM event WHERE run_id = ? AND kind = 'artifact_stored'
+"""
+_STILL_STORED: Final = "SELECT position, name FROM artifact WHERE run_id = ?"
+
+
+# --- uploads ---
 
 
 class StoringAttempt(Frozen):
@@ -176,12 +177,12 @@ async def artifact_bytes(snapshot: Snapshot, attempt: StoringAttempt, name: str)
     `attempt` is about to upload the artifact `name`. An earlier version of that artifact is not counted, because the
     upload replaces that version.
     """
-    return int(await snapshot.value(_OTHER_BYTES, (attempt.run_id, attempt.position, name)))
+    return int(await snapshot.value(_BYTES_OF_OTHER_ARTIFACTS, (attempt.run_id, attempt.position, name)))
 
 
 # The parameters are the run's id, and the task's position and the name of the artifact to leave out. A stored checkout
 # and an uploaded working tree are kept as artifacts too, but do not count.
-_OTHER_BYTES: Final = f"""
+_BYTES_OF_OTHER_ARTIFACTS: Final = f"""
 SELECT TOTAL(size) FROM artifact WHERE run_id = ? AND NOT (position = ? AND name = ?)
 AND NOT {IS_CHECKOUT} AND NOT {IS_TREE}
 """
@@ -197,8 +198,8 @@ async def unstored(
     """
     if not uploads:
         return {}
-    running = {row["id"] for row in await snapshot.rows(_RUNNING, (run_id,))}
-    stored = {(row["attempt_id"], row["name"]) for row in await snapshot.rows(_STORED, (run_id,))}
+    running = {row["id"] for row in await snapshot.rows(_RUNNING_ATTEMPTS, (run_id,))}
+    stored = {(row["attempt_id"], row["name"]) for row in await snapshot.rows(_STORED_ARTIFACTS, (run_id,))}
     return {
         (attempt_id, name): size
         for (attempt_id, name), size in uploads.items()
@@ -206,178 +207,42 @@ async def unstored(
     }
 
 
-_RUNNING: Final = "SELECT id FROM attempt WHERE run_id = ? AND finished_at IS NULL"
-_STORED: Final = "SELECT attempt_id, name FROM artifact WHERE run_id = ?"
+_RUNNING_ATTEMPTS: Final = "SELECT id FROM attempt WHERE run_id = ? AND finished_at IS NULL"
+_STORED_ARTIFACTS: Final = "SELECT attempt_id, name FROM artifact WHERE run_id = ?"
 
 
-async def is_manual(snapshot: Snapshot, run_id: str) -> bool:
-    """Return whether a run is a manual run of a repository, which stores no caches."""
-    return await snapshot.row("SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'", (run_id,)) is not None
+async def is_recorded(snapshot: Snapshot, run_id: str, event: ArtifactStored) -> bool:
+    """Return whether the cluster state already has the artifact whose upload `event` reports.
 
-
-async def best_cache(
-    snapshot: Snapshot, attempt: StoringAttempt | CacheOwner, key: str, files_hash: str, older_than: str | None = None
-) -> Row | None:
-    """Choose the stored cache to restore for an attempt, or return None.
-
-    An exact match has the same `files_hash`, the hash of the files that the cache key depends on. The fallback is the
-    newest cache with the same key and paths.
-
-    Caches from runs with the same ref and trust level as the attempt are preferred. An untrusted run can also read
-    trusted caches, and any ref can also read the caches of the default branch.
-
-    Caches stored by older agents do not record their paths. They are offered for any paths, and the agent checks
-    whether they match.
-
-    `older_than` is the id of an attempt. It excludes the caches that other runs have saved since its assignment. Those
-    may be newer than its checkout, so a build tool would take outdated files in them for up to date.
+    A later version of the same artifact also counts.
     """
-    parameters = (
-        attempt.project,  # ?1
-        attempt.pipeline,  # ?2
-        attempt.is_untrusted,  # ?3
-        attempt.stranger,  # ?4
-        attempt.action,  # ?5
-        key,  # ?6
-        files_hash,  # ?7
-        attempt.repository_id,  # ?8
-        attempt.git_ref,  # ?9
-        older_than,  # ?10
-    )
-    return await snapshot.row(_BEST_CACHE, parameters)
+    parameters = (run_id, event.attempt_id, event.name, event.bundle, event.at)
+    return await snapshot.row(_IS_RECORDED, parameters) is not None
 
 
-# ?1 project, ?2 pipeline, ?3 is_untrusted, ?4 stranger, ?5 action, ?6 key, ?7 files_hash, ?8 repository id, ?9 Git ref,
-# ?10 `older_than`. The conditions are, in order:
-# - A trusted cache (whose `stranger` is '') is readable by any run. An untrusted cache is readable only by untrusted
-#   runs of the same external contributor. The two `IN` tests preselect the trusted caches and the attempt's own kind.
-#   `NOT is_untrusted OR stranger = ?4` then removes any untrusted cache whose `stranger` differs from the attempt's.
-# - Caches of image layers, whose `files_hash` starts with `LAYERS_KEY`, are left out.
-# - The cache belongs to the attempt's ref, or to the default branch.
-# - A `files_hash` is "PATHS:FILES", two hashes, and `substr` extracts "PATHS:". That part must be the same, or be
-#   absent from the stored hash.
-# - No other run saved the cache after the attempt ?10 was assigned. If ?10 is NULL, this excludes nothing.
-# An exact match sorts first, then a cache of the attempt's own trust level, then one of its own ref, then the newest.
-_BEST_CACHE: Final = f"""
-SELECT {CACHE_KEY}, bundle, used_at, run_id, files_hash = ?7 AS is_exact
-FROM cache
-WHERE project = ?1 AND pipeline = ?2 AND is_untrusted IN (0, ?3) AND stranger IN ('', ?4) AND action = ?5 AND key = ?6
-  AND (NOT is_untrusted OR stranger = ?4) AND files_hash NOT GLOB '{LAYERS_KEY}*'
-  AND repository_id = ?8 AND git_ref IN (?9, (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = ?8))
-  AND substr(files_hash, 1, instr(files_hash, ':')) IN ('', substr(?7, 1, instr(?7, ':')))
-  AND NOT EXISTS (
-    SELECT 1 FROM attempt WHERE attempt.id = ?10 AND attempt.run_id != cache.run_id AND attempt.assigned_at < cache.at
-  )
-ORDER BY files_hash = ?7 DESC, is_untrusted DESC, git_ref = ?9 DESC, at DESC, files_hash LIMIT 1
+# The parameters are the run's id, the attempt's id, and the name, bundle and time of the reported artifact.
+_IS_RECORDED: Final = """
+SELECT 1 FROM artifact WHERE run_id = ? AND attempt_id = ? AND name = ? AND (bundle = ? OR at >= ?)
 """
 
 
-async def caches(
-    snapshot: Snapshot,
-    project: str,
-    *,
-    pipeline: str | None,
-    key: str | None,
-    after: Sequence[object],
-    limit: int,
-    repository: str | None = None,
-    ref: str | None = None,
-) -> list[Row]:
-    """Return a page of a project's caches and reusable task results, ordered by cache key.
+async def storing_since(snapshot: Snapshot) -> int | None:
+    """Return the start of the oldest running attempt that can upload artifacts or caches, or None.
 
-    The leading columns of each row are its sort key. Pass those of the last row as `after` to get the next page, or an
-    empty sequence for the first page.
+    The start is the time at which the attempt was assigned to its agent.
     """
-    start = after or (project, *_BEFORE_ALL)
-    parameters = (
-        *start,  # ?1 to ?9
-        project,  # ?10
-        pipeline,  # ?11
-        key,  # ?12
-        limit,  # ?13
-        repository,  # ?14
-        ref,  # ?15
-    )
-    return await snapshot.rows(_CACHES, parameters)
+    since: int | None = await snapshot.value(_OLDEST_STORING_ATTEMPT, (f'"{Feature.FILES}"', f'"{Feature.BUILD}"'))
+    return since
 
 
-# Values that sort before every cache, for the columns of `CACHE_KEY` after the project. The -1 is for `is_untrusted`,
-# which is 0 or 1. The other columns hold text.
-_BEFORE_ALL: Final = ("", -1, "", "", "", "", "", "")
-# In the following queries, ?1 to ?9 are the `CACHE_KEY` after which the page starts. Then come ?10 project, ?11
-# pipeline, ?12 key, ?13 limit, ?14 repository name and ?15 Git ref. A filter that is NULL matches everything.
-# `_STEP_CACHES` and `_RESULTS` each select one page, and `_CACHES` merges the two. `_IS_ASKED` is the condition that
-# both share: the row lies after the page's start, and passes all filters but ?12. ?11 is a full name or a short name.
-_IS_ASKED: Final = f"""
-({CACHE_KEY}) > (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) AND project = ?10
-AND (pipeline = COALESCE(?11, pipeline)
-  OR pipeline IN (SELECT name FROM pipeline WHERE project = ?10 AND short_name = ?11))
-AND (?14 IS NULL OR repository_id = (SELECT id FROM repository WHERE project = ?10 AND name = ?14))
-AND git_ref = COALESCE(?15, git_ref)
-"""
-# Lists the ordinary caches, which steps have saved. They have no expiry time, so `until` is NULL.
-_STEP_CACHES: Final = f"""
-SELECT {CACHE_KEY}, run_id, files, size, at, used_at, NULL AS until FROM cache
-WHERE {_IS_ASKED} AND key = COALESCE(?12, key) ORDER BY {CACHE_KEY} LIMIT ?13
-"""
-# Lists reusable task results with the columns of caches. The task's name becomes `key`. The reuse key (`result.key`),
-# which identifies the task's inputs, becomes `files_hash`. `until` is when the result expires.
-# - The inner query leaves out the results without a reuse key, and those of runs that had a debug shell.
-# - Its last line repeats the start of the page, so that SQLite can seek to it in the index. ?2 is the pipeline, ?6 the
-#   repository's id, ?7 the Git ref, ?8 the key and ?9 the file hash of the previous page's last row.
-# - With `instr`, filtering by the name of a matrix (?12) also finds its jobs, which are named "MATRIX:…".
-_RESULTS: Final = f"""
-SELECT * FROM (
-  SELECT run.project, file AS pipeline, 0 AS is_untrusted, '' AS stranger, '' AS action, result.repository_id,
-    ref AS git_ref, task AS key, result.key AS files_hash, run_id, position, until, result.finished_at
-  FROM task_result AS result INDEXED BY task_result_by_name CROSS JOIN run ON run.id = run_id
-  WHERE result.key != '' AND run.debugged IS NULL
-  AND (file, result.repository_id, ref, task, result.key) > (?2, ?6, ?7, ?8, ?9))
-WHERE {_IS_ASKED} AND (key = COALESCE(?12, key) OR instr(key, ?12 || ':') = 1)
-ORDER BY pipeline, repository_id, git_ref, key, files_hash LIMIT ?13
-"""
-# Merges both lists. The second SELECT supplies the columns of `_STEP_CACHES` for a task result, in the same order:
-# - `files` and `size` are the totals of the task's artifacts.
-# - `at` is the time at which the task finished.
-# - `used_at` is the time of the latest reuse of the result. If it was never reused, this is the same as `at`.
-_CACHES: Final = f"""
-SELECT *, (SELECT name FROM repository WHERE id = repository_id) AS repository FROM (
-  SELECT * FROM ({_STEP_CACHES})
-  UNION ALL
-  SELECT {CACHE_KEY}, run_id,
-    (SELECT CAST(TOTAL(files) AS INTEGER) FROM artifact WHERE (run_id, position) = (result.run_id, result.position)),
-    (SELECT CAST(TOTAL(size) AS INTEGER) FROM artifact WHERE (run_id, position) = (result.run_id, result.position)),
-    finished_at,
-    COALESCE(
-      (SELECT finished_at FROM kept_task AS hit WHERE kept_from = result.run_id AND kept_position = result.position
-       ORDER BY hit.run_id DESC LIMIT 1),
-      finished_at),
-    until
-  FROM ({_RESULTS}) AS result)
-ORDER BY {CACHE_KEY} LIMIT ?13
+# `demand` is JSON with the agent features that a task needs. The parameters are two feature names in quotes.
+_OLDEST_STORING_ATTEMPT: Final = """
+SELECT MIN(attempt.assigned_at) FROM task JOIN attempt ON attempt.id = task.attempt_id
+WHERE task.state = 'running' AND (instr(task.demand, ?) OR instr(task.demand, ?))
 """
 
 
-async def bundle_names(snapshot: Snapshot, after: str, count: int) -> list[str]:
-    """Return a page of the distinct bundles that artifacts and caches refer to, in order."""
-    return [name for (name,) in await snapshot.rows(_BUNDLE_NAMES, (after, count))]
-
-
-async def stored_bundles(snapshot: Snapshot, names: Sequence[str]) -> dict[str, int | None]:
-    """Map those of the bundles that are in use to the time of their newest artifact; None if only caches use them."""
-    return {name: at for name, at in await snapshot.rows(_STORED_BUNDLES, (json.dumps(names),))}  # noqa: C416 - rows are no tuples
-
-
-# ?1 is the name after which the page starts, and ?2 the size of the page.
-_BUNDLE_NAMES: Final = """
-SELECT bundle FROM artifact WHERE bundle > ?1 UNION SELECT bundle FROM cache WHERE bundle > ?1 ORDER BY 1 LIMIT ?2
-"""
-# The parameter is a JSON list of bundle names, and `value` is one of them. `at` is NULL if no artifact uses the bundle.
-_STORED_BUNDLES: Final = """
-SELECT value, (
-  SELECT at FROM artifact INDEXED BY artifact_by_bundle WHERE bundle = value ORDER BY run_id DESC LIMIT 1) AS at
-FROM json_each(?) WHERE at IS NOT NULL OR EXISTS (SELECT 1 FROM cache WHERE bundle = value)
-"""
+# --- titles and expiry of artifacts ---
 
 
 async def artifact_title(snapshot: Snapshot, key: ArtifactKey) -> str:
@@ -422,6 +287,80 @@ ORDER BY artifact.kept_until, artifact.run_id, artifact.position, artifact.name 
 """
 
 
+# --- caches ---
+
+
+async def is_manual(snapshot: Snapshot, run_id: str) -> bool:
+    """Return whether a run is a manual run of a repository, which stores no caches."""
+    return await snapshot.row("SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'", (run_id,)) is not None
+
+
+async def best_cache(
+    snapshot: Snapshot, attempt: StoringAttempt | CacheOwner, key: str, files_hash: str, older_than: str | None = None
+) -> Row | None:
+    """Choose the stored cache to restore for an attempt, or return None.
+
+    An exact match has the same `files_hash`, the hash of the files that the cache key depends on. The fallback is the
+    newest cache with the same key and paths.
+
+    Caches from runs with the same ref and trust level as the attempt are preferred. An untrusted run can also read
+    trusted caches, and any ref can also read the caches of the default branch.
+
+    Caches stored by older agents do not record their paths. They are offered for any paths, and the agent checks
+    whether they match.
+
+    `older_than` is the id of an attempt. It excludes the caches that other runs have saved since its assignment. Those
+    may be newer than its checkout, so a build tool would take outdated files in them for up to date.
+    """
+    parameters = BEST_CACHE.parameters(
+        project=attempt.project,
+        pipeline=attempt.pipeline,
+        is_untrusted=attempt.is_untrusted,
+        stranger=attempt.stranger,
+        action=attempt.action,
+        repository_id=attempt.repository_id,
+        git_ref=attempt.git_ref,
+        key=key,
+        files_hash=files_hash,
+        older_than=older_than,
+    )
+    return await snapshot.row(BEST_CACHE.sql, parameters)
+
+
+async def caches(
+    snapshot: Snapshot,
+    project: str,
+    *,
+    pipeline: str | None,
+    key: str | None,
+    after: Sequence[object],
+    limit: int,
+    repository: str | None = None,
+    ref: str | None = None,
+) -> list[Row]:
+    """Return a page of a project's caches and reusable task results, ordered by cache key.
+
+    The leading columns of each row are its sort key. Pass those of the last row as `after` to get the next page, or an
+    empty sequence for the first page.
+    """
+    start = after or (project, *_BEFORE_ALL)
+    parameters = CACHE_PAGE.parameters(
+        **dict(zip(PAGE_START, start, strict=True)),
+        project=project,
+        pipeline=pipeline,
+        key=key,
+        repository=repository,
+        ref=ref,
+        limit=limit,
+    )
+    return await snapshot.rows(CACHE_PAGE.sql, parameters)
+
+
+# Values that sort before every cache, for the columns of `CACHE_KEY` after the project. The -1 is for `is_untrusted`,
+# which is 0 or 1. The other columns hold text.
+_BEFORE_ALL: Final = ("", -1, "", "", "", "", "", "")
+
+
 async def cache_bytes(snapshot: Snapshot) -> int:
     """Return the total size of all caches in bytes."""
     return int(await snapshot.value("SELECT TOTAL(size) FROM cache"))
@@ -444,11 +383,14 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
     found: list[CacheKey] = []
     must_free_bytes = size > 0
     is_within_limits = not must_free_bytes and count <= 0
-    # `_LEAST_USED` sorts all caches, so skip it if there is nothing to evict.
+    # `EVICTION_ORDER` sorts all caches, so skip it if there is nothing to evict.
     if is_within_limits and await snapshot.row(_IS_UNUSED, (unused_since,)) is None:
         return found
     bytes_to_free = size
-    for row in await snapshot.rows(_LEAST_USED, (unused_since, must_free_bytes, limits.STORED_REMOVALS_MAX)):
+    parameters = EVICTION_ORDER.parameters(
+        unused_since=unused_since, counts_bytes=must_free_bytes, limit=limits.STORED_REMOVALS_MAX
+    )
+    for row in await snapshot.rows(EVICTION_ORDER.sql, parameters):
         has_enough = bytes_to_free <= 0 and len(found) >= count
         if has_enough and row["used_at"] > unused_since:
             break
@@ -459,18 +401,6 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
 
 # Finds any cache that has not been used after the given time.
 _IS_UNUSED: Final = "SELECT 1 FROM cache WHERE used_at <= ? LIMIT 1"
-# Lists the caches in the order of eviction. The parameters are `unused_since`, whether to measure bytes instead of
-# counting caches, and the limit. The sort keys are:
-# 1. `used_at > ?` is 0 for the caches that have not been used after `unused_since`, so those go first.
-# 2. Untrusted caches go before trusted ones.
-# 3. `SUM` is a running total for each project, from its most recently used cache to its least. For example, three
-#    caches of 1 GB get 1, 2 and 3 GB. The highest total goes first: the oldest cache of the project that uses the most.
-_LEAST_USED: Final = f"""
-SELECT {CACHE_KEY}, size, used_at FROM cache
-ORDER BY used_at > ?, is_untrusted DESC,
-  SUM(IIF(?, size, 1)) OVER (PARTITION BY project, is_untrusted ORDER BY used_at DESC) DESC,
-  used_at, {CACHE_KEY} LIMIT ?
-"""
 
 
 def cache_key(row: Row) -> CacheKey:
@@ -497,30 +427,26 @@ async def cache_hashes(snapshot: Snapshot, project: str, key: str) -> list[str]:
     return [files_hash for (files_hash,) in await snapshot.rows(sql, (project, key))]
 
 
-async def is_recorded(snapshot: Snapshot, run_id: str, event: ArtifactStored) -> bool:
-    """Return whether the cluster state already has the artifact whose upload `event` reports.
-
-    A later version of the same artifact also counts.
-    """
-    parameters = (run_id, event.attempt_id, event.name, event.bundle, event.at)
-    return await snapshot.row(_IS_RECORDED, parameters) is not None
+# --- bundles ---
 
 
-async def storing_since(snapshot: Snapshot) -> int | None:
-    """Return the start of the oldest running attempt that can upload artifacts or caches, or None.
-
-    The start is the time at which the attempt was assigned to its agent.
-    """
-    since: int | None = await snapshot.value(_FIRST_STORING, (f'"{Feature.FILES}"', f'"{Feature.BUILD}"'))
-    return since
+async def bundle_names(snapshot: Snapshot, after: str, count: int) -> list[str]:
+    """Return a page of the distinct bundles that artifacts and caches refer to, in order."""
+    return [name for (name,) in await snapshot.rows(_BUNDLE_NAMES, (after, count))]
 
 
-# The parameters are the run's id, the attempt's id, and the name, bundle and time of the reported artifact.
-_IS_RECORDED: Final = """
-SELECT 1 FROM artifact WHERE run_id = ? AND attempt_id = ? AND name = ? AND (bundle = ? OR at >= ?)
+async def stored_bundles(snapshot: Snapshot, names: Sequence[str]) -> dict[str, int | None]:
+    """Map those of the bundles that are in use to the time of their newest artifact; None if only caches use them."""
+    return {name: at for name, at in await snapshot.rows(_STORED_BUNDLES, (json.dumps(names),))}  # noqa: C416 - rows are no tuples
+
+
+# ?1 is the name after which the page starts, and ?2 the size of the page.
+_BUNDLE_NAMES: Final = """
+SELECT bundle FROM artifact WHERE bundle > ?1 UNION SELECT bundle FROM cache WHERE bundle > ?1 ORDER BY 1 LIMIT ?2
 """
-# `demand` is JSON with the agent features that a task needs. The parameters are two feature names in quotes.
-_FIRST_STORING: Final = """
-SELECT MIN(attempt.assigned_at) FROM task JOIN attempt ON attempt.id = task.attempt_id
-WHERE task.state = 'running' AND (instr(task.demand, ?) OR instr(task.demand, ?))
+# The parameter is a JSON list of bundle names, and `value` is one of them. `at` is NULL if no artifact uses the bundle.
+_STORED_BUNDLES: Final = """
+SELECT value, (
+  SELECT at FROM artifact INDEXED BY artifact_by_bundle WHERE bundle = value ORDER BY run_id DESC LIMIT 1) AS at
+FROM json_each(?) WHERE at IS NOT NULL OR EXISTS (SELECT 1 FROM cache WHERE bundle = value)
 """

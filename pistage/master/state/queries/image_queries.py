@@ -1,8 +1,7 @@
 """Queries for the built images and layer caches that the masters store.
 
-A `bundle` is the digest that identifies stored files. A run is untrusted if an external contributor may have caused it,
-and the column `stranger` names that contributor. A "call" is a task that adds another pipeline's tasks to the run. A
-call with a matrix adds several copies of them, called "items".
+Both are stored as a `bundle`, a set of files that is named by a digest. Trusted and untrusted runs never share them,
+and neither do the untrusted runs of different external contributors (`stranger`).
 
 An agent uploads a built image only if a later task may use it. `dependents` finds those later tasks, and
 `may_name_images` and `runs_image` examine each. In both, `builder` is the name of the task that builds the image.
@@ -23,6 +22,7 @@ from pistage.core.plans.runtime_expressions import LateKind
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.file_queries import StoringAttempt
+from pistage.master.state.queries.named_query import NamedQuery
 from pistage.wire.stored_files import FoundImage
 
 # The images of a run. Images are stored as artifacts, and `IS_IMAGE` recognizes them by name. `ORIGINAL_TASK` is the
@@ -31,71 +31,69 @@ _OF_RUN: Final = f"""
 SELECT artifact.name, bundle FROM task JOIN artifact ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
 WHERE task.run_id = ? AND {IS_IMAGE}
 """
-# The newest image with the artifact name ?1 that a run of the project ?2 has built with the asking run's trust.
-# ?3 is whether the asking run is untrusted, and ?4 is its external contributor. The IIF offers an untrusted run's image
-# only to untrusted runs of the same contributor, and a trusted run's image only to trusted runs.
-# In SQLite, `CROSS JOIN` is an ordinary join that fixes the order in which the tables are read.
-_OF_PROJECT: Final = f"""
+# The newest image of the project that was built with the asking run's trust. In SQLite, `CROSS JOIN` is an ordinary
+# join that fixes the order in which the tables are read.
+_OF_PROJECT: Final = NamedQuery(f"""
 SELECT bundle FROM artifact INDEXED BY artifact_by_image CROSS JOIN run ON run.id = artifact.run_id
-WHERE artifact.name = ?1 AND {IS_IMAGE} AND project = ?2
-  AND IIF(is_untrusted, ?3 AND stranger = ?4, NOT ?3)
+WHERE artifact.name = :name AND {IS_IMAGE} AND project = :project
+  AND IIF(is_untrusted, :is_untrusted AND stranger = :stranger, NOT :is_untrusted)
 ORDER BY artifact.run_id DESC LIMIT 1
-"""
-# The layer caches that an attempt may read, best first. All have the same `key`, and `files_hash` tells them apart.
-# Despite its name, that column is a composed name here: it starts with "build-layers-" and a hash that identifies the
-# build's secrets. `instr(a, b) = 1` means that `a` starts with `b`. The clauses are, in order:
-# - `CACHE_KEY` is the list of the columns in the table's primary key.
-# - The cache has the same owner as the attempt (?1 to ?6). So, unlike other caches, the layers of trusted runs are
-#   never offered to untrusted ones.
-# - It is of the attempt's Git ref (?7), or of the default branch.
-# - Its `files_hash` starts with the required prefix (?8).
-# - If its `files_hash` contains the marker `OWN_REF`, only its own ref may read it.
-# - ORDER BY sorts by three comparisons, each 0 or 1. Caches that have files come before empty ones. Next are those that
-#   start with the preferred prefix (?9), then those of the same ref, and then the newest.
-_LAYERS: Final = f"""
+""")
+
+# All layer caches have the same `key`, and `files_hash` tells them apart. It starts with "build-layers-" and a hash
+# that identifies the build's secrets. If it contains the marker `OWN_REF`, no other ref may read the cache.
+# `instr(a, b) = 1` means that `a` starts with `b`.
+_LAYERS: Final = NamedQuery(f"""
 SELECT {CACHE_KEY}, bundle, used_at, run_id FROM cache
-WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = (?1, ?2, ?3, ?4, ?5, ?6, '{LAYERS_KEY}')
-  AND git_ref IN (?7, (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = ?6))
-  AND instr(files_hash, ?8) = 1 AND (git_ref = ?7 OR NOT instr(files_hash, '{OWN_REF}'))
-ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, files_hash
-"""
-# 1 for a task that was copied for an item. Such a task belongs to a call (`call_of` is the call's position), is not a
-# matrix job (`leg_of` would be the matrix's position), and has a positive `item` in its plan (`spec`). For other tasks
-# it is 0, or NULL if the plan has no `item`. It is therefore negated with `IS NOT 1`.
+WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key)
+    = (:project, :pipeline, :is_untrusted, :stranger, :action, :repository_id, '{LAYERS_KEY}')
+  AND git_ref IN (:git_ref, (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = :repository_id))
+  AND instr(files_hash, :required_prefix) = 1
+  AND (git_ref = :git_ref OR NOT instr(files_hash, '{OWN_REF}'))
+ORDER BY files = 0, instr(files_hash, :preferred_prefix) = 1 DESC, git_ref = :git_ref DESC, at DESC, files_hash
+""")
+
+# The rest of the SQL finds the dependents of an attempt's task. A task can be a job of a matrix (`leg_of`), or a member
+# of a call (`call_of`), which adds another pipeline's tasks to the run. A call with a matrix adds several copies of
+# them, called "items". A run can have very many jobs and items, so the query reads only two sets of tasks,
+# `initial_task` and `task_of_item`. Each other task is a copy, for which its matrix or call stands.
+
+# 1 for a task that was copied for an item. It is NULL if the task's `spec` has no `item`, so negate it with `IS NOT 1`.
 _IS_OF_ITEM: Final = "IIF(call_of IS NOT NULL AND leg_of IS NULL, json_extract(spec, '$.item') > 0, 0)"
-# The table `own`: the task of the attempt with the given id, and then the matrix and the calls around that task.
-_OWN: Final = f"""own (run_id, position, name, parent, is_of_item) AS (
+
+# The task of the attempt with the given id, followed by the matrix and the calls around it, from the inside out.
+_ANCESTORS: Final = f"""ancestor (run_id, position, name, parent, is_of_item) AS (
   SELECT run_id, position, name, COALESCE(leg_of, call_of), {_IS_OF_ITEM}
   FROM attempt JOIN task USING (run_id, position) WHERE attempt.id = ?
   UNION ALL SELECT run_id, task.position, task.name, call_of, {_IS_OF_ITEM}
-  FROM own JOIN task USING (run_id) WHERE task.position = parent)"""
-# The table `planned`: the tasks that existed when the run was created. Matrix jobs and items are added later, at higher
-# positions. So this counts up from position 0, and stops at the first matrix job or task of an item. `own` only
-# supplies the run's id, from its one row without a parent.
-_PLANNED: Final = f"""planned (run_id, position) AS (
-  SELECT run_id, 0 FROM own WHERE parent IS NULL
-  UNION ALL SELECT run_id, task.position FROM planned CROSS JOIN task USING (run_id)
-  WHERE task.position = planned.position + 1 AND leg_of IS NULL AND {_IS_OF_ITEM} IS NOT 1)"""
-# The table `item`: the tasks in the same item as the attempt's task. It starts with the rows of `own` that belong to an
-# item, and adds the tasks within them.
-_ITEM: Final = """item (run_id, position) AS (
-  SELECT run_id, position FROM own WHERE is_of_item
-  UNION SELECT run_id, task.position FROM item CROSS JOIN task INDEXED BY task_member USING (run_id)
-  WHERE call_of = item.position AND leg_of IS NULL)"""
-# The tasks that need an attempt's task, or a matrix or call around it. For example, if the attempt runs one job of the
+  FROM ancestor JOIN task USING (run_id) WHERE task.position = parent)"""
+
+# The tasks that existed when the run was created. Jobs and items are added later, at higher positions, so this counts
+# up from position 0 and stops at the first of them. The outermost ancestor only supplies the run's id.
+_INITIAL_TASKS: Final = f"""initial_task (run_id, position) AS (
+  SELECT run_id, 0 FROM ancestor WHERE parent IS NULL
+  UNION ALL SELECT run_id, task.position FROM initial_task CROSS JOIN task USING (run_id)
+  WHERE task.position = initial_task.position + 1 AND leg_of IS NULL AND {_IS_OF_ITEM} IS NOT 1)"""
+
+# The tasks in the same item as the attempt's task: the ancestors that belong to an item, and the tasks within them.
+_TASKS_OF_ITEM: Final = """task_of_item (run_id, position) AS (
+  SELECT run_id, position FROM ancestor WHERE is_of_item
+  UNION SELECT run_id, task.position FROM task_of_item CROSS JOIN task INDEXED BY task_member USING (run_id)
+  WHERE call_of = task_of_item.position AND leg_of IS NULL)"""
+
+# A task's dependencies. Creating a call's items replaces its column `needs`, so the original is read from `spec`.
+_NEEDS: Final = "IIF(call_kind = 'items', json_extract(spec, '$.needs'), needs)"
+
+# The tasks that need an ancestor, and that the plan does not skip. For example, if the attempt runs one job of the
 # matrix `build`, the query finds each task with `needs: [build]`.
-# - FROM: A run can have very many matrix jobs and items, so only `planned` and `item` are read. The other tasks are
-#   copies of a matrix or belong to other items, so their matrix or call stands for them.
-# - WHERE: The plan does not skip the task (`is_skip_planned` would be 1), and its `needs` names a row of `own`. For a
-#   call with items, `needs` is read from the task's plan (`spec`), because creating the items replaces the column.
 _DEPENDENTS: Final = f"""
-WITH RECURSIVE {_OWN},
-{_PLANNED},
-{_ITEM}
-SELECT own.name, spec FROM (SELECT run_id, position FROM planned UNION ALL SELECT run_id, position FROM item)
-CROSS JOIN task USING (run_id, position) CROSS JOIN own
-WHERE is_skip_planned IS NOT 1
-  AND own.name IN (SELECT value FROM json_each(IIF(call_kind = 'items', json_extract(spec, '$.needs'), needs)))
+WITH RECURSIVE {_ANCESTORS},
+{_INITIAL_TASKS},
+{_TASKS_OF_ITEM}
+SELECT ancestor.name, spec
+FROM (SELECT run_id, position FROM initial_task UNION ALL SELECT run_id, position FROM task_of_item)
+CROSS JOIN task USING (run_id, position) CROSS JOIN ancestor
+WHERE is_skip_planned IS NOT 1 AND ancestor.name IN (SELECT value FROM json_each({_NEEDS}))
 """
 
 
@@ -109,17 +107,18 @@ async def find_image(snapshot: Snapshot, attempt: StoringAttempt, digest: str) -
 
     Raises PistageError `not_found`, which does not reveal whether another owner has the image.
     """
-    own = await images_of_run(snapshot, attempt.run_id)
+    bundles_of_run = await images_of_run(snapshot, attempt.run_id)
     # A "private" image was built with secrets. Only its own run may use it.
     shared_name = image_artifact(digest, is_private=False)
     private_name = image_artifact(digest, is_private=True)
-    if bundle := own.get(private_name):
+    if bundle := bundles_of_run.get(private_name):
         return FoundImage(bundle=bundle, is_private=True)
-    bundle = own.get(shared_name)
+    bundle = bundles_of_run.get(shared_name)
     if not bundle:
-        bundle = await snapshot.value(
-            _OF_PROJECT, (shared_name, attempt.project, attempt.is_untrusted, attempt.stranger)
+        parameters = _OF_PROJECT.parameters(
+            name=shared_name, project=attempt.project, is_untrusted=attempt.is_untrusted, stranger=attempt.stranger
         )
+        bundle = await snapshot.value(_OF_PROJECT.sql, parameters)
     if bundle:
         return FoundImage(bundle=bundle, is_private=False)
     why = "it was removed, or another run built it with secrets"
@@ -129,20 +128,21 @@ async def find_image(snapshot: Snapshot, attempt: StoringAttempt, digest: str) -
 async def layers(snapshot: Snapshot, attempt: StoringAttempt, prefix: str, exact: str = "") -> list[Row]:
     """Return the layer caches that an attempt may read and whose `files_hash` has this prefix, best first.
 
-    `exact` is a second prefix, which only affects the order: a cache whose `files_hash` starts with it is preferred.
+    Caches that have files come before empty ones. Next are those whose `files_hash` starts with `exact`, then those of
+    the attempt's own ref, and then the newest.
     """
-    parameters = (
-        attempt.project,  # ?1
-        attempt.pipeline,  # ?2
-        attempt.is_untrusted,  # ?3
-        attempt.stranger,  # ?4
-        attempt.action,  # ?5
-        attempt.repository_id,  # ?6
-        attempt.git_ref,  # ?7
-        prefix,  # ?8
-        exact,  # ?9
+    parameters = _LAYERS.parameters(
+        project=attempt.project,
+        pipeline=attempt.pipeline,
+        is_untrusted=attempt.is_untrusted,
+        stranger=attempt.stranger,
+        action=attempt.action,
+        repository_id=attempt.repository_id,
+        git_ref=attempt.git_ref,
+        required_prefix=prefix,
+        preferred_prefix=exact,
     )
-    return await snapshot.rows(_LAYERS, parameters)
+    return await snapshot.rows(_LAYERS.sql, parameters)
 
 
 async def dependents(snapshot: Snapshot, attempt_id: str) -> list[Row]:

@@ -33,8 +33,10 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.importers.importing import ImportedFile
 
+_Item = dict[str, Any]
+
 #: The fields of `ImportedFile` that list what the user still has to provide, each with its label in the summary.
-_LEFT: Final = {
+_TO_PROVIDE: Final = {
     "actions": "actions to rewrite",
     "secrets": "secrets to set",
     "variables": "variables to check",
@@ -77,16 +79,16 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
     if not names:
         message = "this working tree has neither .github/workflows/ nor .gitlab-ci.yml"
         raise PistageError(Code.NOT_FOUND, message, hint="name a FILE, or start with pistage init")
-    items: list[dict[str, Any]] = []
+    items: list[_Item] = []
     schema = EditorSchema()
     for name in names:
         try:
-            items += _converted(name, to, schema, is_system=is_system, image=image)
+            items += _convert(name, to, schema, is_system=is_system, image=image)
         except PistageError as error:
             items.append({"source": name, "error": error.message + (f": {error.hint}" if error.hint else "")})
     items = _without_repeats(items)
     _mark_ignored([item for item in items if "file" in item])
-    _print(items)
+    _print_outcomes(items)
     _print_summary(items)
     stdio.print_result({"items": items}, fmt=fmt)
     if any("error" in item for item in items):
@@ -95,37 +97,28 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
         raise click.exceptions.Exit(1)
 
 
-def _without_repeats(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _without_repeats(items: list[_Item]) -> list[_Item]:
     """List a called workflow once, even if it was also named as a source, or has several callers."""
     converted_sources = {Path(item["source"]).name for item in items if "file" in item}
-    files = set()
-    kept = []
+    listed_files = set()
+    unique = []
     for item in items:
         if item.get("is_only_called") and Path(item["source"]).name in converted_sources:
             continue
         if "file" in item:
-            if item["file"] in files:
+            if item["file"] in listed_files:
                 continue
-            files.add(item["file"])
-        kept.append(item)
-    return kept
+            listed_files.add(item["file"])
+        unique.append(item)
+    return unique
 
 
-def _count_todos(item: dict[str, Any]) -> int:
+def _count_todos(item: _Item) -> int:
     return sum(note["kind"] == "todo" for note in item.get("remarks", ()))
 
 
-def _converted(
-    name: str, to: Path | None, schema: EditorSchema, *, is_system: bool, image: str
-) -> list[dict[str, Any]]:
-    """Convert the file `name`, write the results, and return their items.
-
-    The importer returns three kinds of `ImportedFile`:
-
-    - The main pipeline of a CI file has neither a `name` nor a `source`. It comes first.
-    - A workflow that the main pipeline calls has both a `name` and a `source`.
-    - A crontab entry has only a `name`.
-    """
+def _convert(name: str, to: Path | None, schema: EditorSchema, *, is_system: bool, image: str) -> list[_Item]:
+    """Convert the file `name`, write the results, and return their items."""
     from pistage.importers.crontab import CronMachine
     from pistage.importers.importing import import_foreign_file
 
@@ -134,51 +127,81 @@ def _converted(
     is_system = is_system or file.absolute() == Path("/etc/crontab") or file.absolute().parent.name == "cron.d"
     machine = CronMachine(host=socket.gethostname(), timezone=_timezone(), is_system=is_system)
     origin = "standard input" if name == "-" else name.replace(os.sep, "/")
-
-    def target_of(one: ImportedFile) -> Path:
-        stem = one.name or ("ci" if name == "-" else file.stem.lstrip("."))
-        is_cron_entry = one.name and not one.source
-        default_directory = Path() if is_cron_entry else top / DIRECTORY
-        return Path(relative_path((to or default_directory) / f"{stem}.yaml"))
-
-    def exists_unchanged(one: ImportedFile) -> bool:
-        with suppress(OSError, ValueError):
-            _schema_line, _, body = target_of(one).read_text(encoding="utf-8").partition("\n")
-            return body == one.text
-        return False
-
-    def is_free(one: ImportedFile) -> bool:
-        return not os.path.lexists(target_of(one)) or exists_unchanged(one)
-
-    items: list[dict[str, Any]] = []
-    read = partial(_file_in, top)
-    for one in import_foreign_file(_text_of(name), origin, read=read, machine=machine, image=image, is_free=is_free):
-        if not one.text:
-            items.append(_unconverted_item(one, origin))
-            continue
-        is_called = bool(one.source)
-        if is_called and "error" in items[0]:  # its caller, which is the first item, could not be written
-            continue
-        target = target_of(one)
-        source = one.source or origin
-        if is_called and exists_unchanged(one):
-            items.append(_file_item(one, source, target) | {"is_kept": True})
-        elif problem := _write_pipeline(target, one.text, schema, is_called=is_called):
-            items.append({"source": source, "error": problem})
+    destination = _Destination(to=to, top=top, main_stem="ci" if name == "-" else file.stem.lstrip("."))
+    imported_files = import_foreign_file(
+        _read_source(name),
+        origin,
+        read=partial(_read_referenced_file, top),
+        machine=machine,
+        image=image,
+        is_free=destination.is_free,
+    )
+    items: list[_Item] = []
+    for imported in imported_files:
+        if not imported.text:
+            items.append(_unconverted_item(imported, origin))
+        elif _is_called_workflow(imported) and "error" in items[0]:
+            continue  # its caller, which is the first item, could not be written
         else:
-            items.append(_file_item(one, source, target))
+            items.append(_save(imported, origin, destination, schema))
     return items
 
 
-def _unconverted_item(imported: ImportedFile, source: str) -> dict[str, Any]:
+class _Destination:
+    """Chooses the paths of the pipeline files that are converted from one source.
+
+    `to` is the value of `--to`, and `top` is the root of the working tree. `main_stem` names the main pipeline of a CI
+    file. Only called workflows and crontab entries bring a `name` of their own.
+    """
+
+    def __init__(self, *, to: Path | None, top: Path, main_stem: str) -> None:
+        self._to = to
+        self._top = top
+        self._main_stem = main_stem
+
+    def path_of(self, imported: ImportedFile) -> Path:
+        is_cron_entry = imported.name and not _is_called_workflow(imported)
+        default_directory = Path() if is_cron_entry else self._top / DIRECTORY
+        stem = imported.name or self._main_stem
+        return Path(relative_path((self._to or default_directory) / f"{stem}.yaml"))
+
+    def has_same_file(self, imported: ImportedFile) -> bool:
+        """Return whether the file already exists with this content."""
+        with suppress(OSError, ValueError):
+            _schema_line, _, body = self.path_of(imported).read_text(encoding="utf-8").partition("\n")
+            return body == imported.text
+        return False
+
+    def is_free(self, imported: ImportedFile) -> bool:
+        """Return whether no other content occupies the file's path."""
+        return not os.path.lexists(self.path_of(imported)) or self.has_same_file(imported)
+
+
+def _is_called_workflow(imported: ImportedFile) -> bool:
+    return bool(imported.source)
+
+
+def _save(imported: ImportedFile, origin: str, destination: _Destination, schema: EditorSchema) -> _Item:
+    """Write one converted file, and return its item. `origin` names the source that the user has imported."""
+    is_called = _is_called_workflow(imported)
+    target = destination.path_of(imported)
+    source = imported.source or origin
+    if is_called and destination.has_same_file(imported):
+        return _file_item(imported, source, target) | {"is_kept": True}
+    if problem := _write_pipeline(target, imported.text, schema, is_called=is_called):
+        return {"source": source, "error": problem}
+    return _file_item(imported, source, target)
+
+
+def _unconverted_item(imported: ImportedFile, source: str) -> _Item:
     """Return the item of a source that was skipped or dropped."""
     why = "is_only_called" if imported.is_only_called else "is_dropped"
     return {"source": source, why: True, "remarks": _remarks_of(imported), "secrets": []}
 
 
-def _file_item(imported: ImportedFile, source: str, target: Path) -> dict[str, Any]:
+def _file_item(imported: ImportedFile, source: str, target: Path) -> _Item:
     """Return the item of a source whose pipeline file is at `target`."""
-    still_to_provide = {key: list(getattr(imported, key)) for key in _LEFT}
+    still_to_provide = {key: list(getattr(imported, key)) for key in _TO_PROVIDE}
     return {"source": source, "file": str(target), "remarks": _remarks_of(imported), **still_to_provide}
 
 
@@ -189,14 +212,14 @@ def _remarks_of(imported: ImportedFile) -> list[dict[str, Any]]:
 def _write_pipeline(target: Path, text: str, schema: EditorSchema, *, is_called: bool) -> str | None:
     """Write a pipeline file whose first line points to the JSON Schema. Return an error message, or None."""
     if is_called:  # it is written to a subdirectory, and uses the schema file of its caller
-        return _write(target, schema.line.replace(f"={SCHEMA_FILE}", f"=../{SCHEMA_FILE}") + text)
-    problem = _write(target, schema.line + text)
+        return _create_file(target, schema.line.replace(f"={SCHEMA_FILE}", f"=../{SCHEMA_FILE}") + text)
+    problem = _create_file(target, schema.line + text)
     if not problem:
         schema.provide_for(target)
     return problem
 
 
-def _text_of(name: str) -> str:
+def _read_source(name: str) -> str:
     try:
         with sys.stdin.buffer if name == "-" else Path(name).open("rb") as stream:
             content = stream.read(limits.DOCUMENT_BYTES_MAX + 1)
@@ -209,7 +232,7 @@ def _text_of(name: str) -> str:
         raise PistageError(Code.USAGE, f"line {error.line} of {name} {error.message}", hint=error.hint) from None
 
 
-def _file_in(top: Path, path: str) -> str | None:
+def _read_referenced_file(top: Path, path: str) -> str | None:
     """Read a file that another CI system's configuration refers to, for `pistage import`.
 
     Return None if `path` is unreadable or outside the working tree at `top`.
@@ -217,7 +240,7 @@ def _file_in(top: Path, path: str) -> str | None:
     with suppress(PistageError, OSError, ValueError, RuntimeError):
         file = (top / path).resolve()
         if file.is_relative_to(top) and file.is_file():
-            return _text_of(str(file))
+            return _read_source(str(file))
     return None
 
 
@@ -228,7 +251,7 @@ def _timezone() -> str:
     return "UTC"
 
 
-def _write(file: Path, text: str) -> str | None:
+def _create_file(file: Path, text: str) -> str | None:
     """Write a new file. Return an error message if that fails, otherwise None."""
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -241,7 +264,7 @@ def _write(file: Path, text: str) -> str | None:
     return None
 
 
-def _mark_ignored(items: list[dict[str, Any]]) -> None:
+def _mark_ignored(items: list[_Item]) -> None:
     """Set each item's `is_ignored` to whether Git ignores its file. An ignored file is never pushed, and never runs."""
     from pistage.cli.local.working_tree import list_ignored
 
@@ -253,7 +276,7 @@ def _mark_ignored(items: list[dict[str, Any]]) -> None:
             item["is_ignored"] = bool(top and list_ignored(top, str(file)))
 
 
-def _print(items: list[dict[str, Any]]) -> None:
+def _print_outcomes(items: list[_Item]) -> None:
     for item in items:
         if "error" in item:
             outcome = f"error: {item['error']}"
@@ -265,18 +288,18 @@ def _print(items: list[dict[str, Any]]) -> None:
         else:
             outcome = f"dropped {item['source']}"
         stdio.print_message(terminal.clean(outcome))
-        for one in item.get("remarks", ()):
-            place = f"{item['source']}:{one['line']}" if one["line"] else item.get("file", item["source"])
-            stdio.print_message(terminal.clean(f"  {place}: {one['kind']}: {one['message']}"))
+        for remark in item.get("remarks", ()):
+            place = f"{item['source']}:{remark['line']}" if remark["line"] else item.get("file", item["source"])
+            stdio.print_message(terminal.clean(f"  {place}: {remark['kind']}: {remark['message']}"))
 
 
-def _print_summary(items: list[dict[str, Any]]) -> None:
+def _print_summary(items: list[_Item]) -> None:
     written = [item for item in items if "file" in item]
     lines = []
     for item in items:
-        if left := list(_left_of(item)):
+        if work := list(_remaining_work(item)):
             lines.append(f"  {item.get('file', item['source'])}")
-            lines += [f"    {one}" for one in left]
+            lines += [f"    {line}" for line in work]
     dropped = [item["source"] for item in items if item.get("is_dropped")]
     if dropped:
         lines.append(f"  dropped workflows: {', '.join(dropped)}")
@@ -287,13 +310,13 @@ def _print_summary(items: list[dict[str, Any]]) -> None:
     if secrets:
         stdio.print_message("Store the secrets; --repo and --branch restrict who gets them:")
         stdio.print_message("\n".join(f"  pistage secret set {name}" for name in secrets))
-    if left_todos := sum(map(_count_todos, written)):
-        stdio.print_message(f"{left_todos} left to do: edit each `todo`, then check with pistage lint")
+    if todo_count := sum(map(_count_todos, written)):
+        stdio.print_message(f"{todo_count} left to do: edit each `todo`, then check with pistage lint")
     elif written:
         stdio.print_message(f"Next: pistage run {shlex.quote(written[0]['file'])}")
 
 
-def _left_of(item: dict[str, Any]) -> Iterator[str]:
+def _remaining_work(item: _Item) -> Iterator[str]:
     """Yield one line of the summary for each thing that the user still has to do about an item."""
     from pistage.cli.local.working_tree import UNIGNORE
 
@@ -303,4 +326,4 @@ def _left_of(item: dict[str, Any]) -> Iterator[str]:
         yield f"Git ignores this file, so no push would run it: {UNIGNORE}"
     if todos := _count_todos(item):
         yield f"todos: {todos}"
-    yield from (f"{label}: {', '.join(item[key])}" for key, label in _LEFT.items() if item.get(key))
+    yield from (f"{label}: {', '.join(item[key])}" for key, label in _TO_PROVIDE.items() if item.get(key))

@@ -16,11 +16,12 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage import wire
 from pistage.client.backup import ProgressCallback, ignore_progress
@@ -73,6 +74,13 @@ def find_backup(path: Path) -> BackupSource:
     return BackupSource(found / STATE, found)
 
 
+class _LogsResult(NamedTuple):
+    """The result of restoring one run's logs."""
+
+    flaw: str
+    new_place: str  # set if the logs were found at a place in the archive that the state does not know
+
+
 class RestoredContents:
     """Restores run logs and artifacts into a master's data directory, and lists those that are lost.
 
@@ -105,7 +113,7 @@ class RestoredContents:
                     catalog = backup_queries.open_snapshot(self._backup / packs.PACKS / packs.CATALOG)
                     self._catalog = stack.enter_context(closing(catalog))
                 journal = stack.enter_context(closing(RestoreJournal(self._data_dir)))
-                self._bring_output(db, journal, progress)
+                self._bring_logs(db, journal, progress)
                 self._bring_artifacts(db, journal, progress)
             progress("finishing", 0, 0)  # this stage has no items to count
             for entry in (MasterPath.OUTPUT, MasterPath.BLOCKS):
@@ -118,12 +126,12 @@ class RestoredContents:
             ) from None
         self._count_later_runs(db)
 
-    def _find(self, name: str) -> PackMember | None:
+    def _find_in_packs(self, name: str) -> PackMember | None:
         return None if self._catalog is None else find_member(self._catalog, name)
 
-    # --- output -------------------------------------------------------------------------------------------------
+    # --- logs ---------------------------------------------------------------------------------------------------
 
-    def _bring_output(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
+    def _bring_logs(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
         """Restore the logs of every run that the journal does not list as verified."""
         # A marker names a run whose logs were deleted while the backup was being taken.
         markers = self._backup.glob(f"logs/*{copies.DROPPED}") if self._backup else ()
@@ -131,10 +139,18 @@ class RestoredContents:
         if dropped:
             restores.record_lost_logs(db, dropped)
         total = backup_queries.count_runs_with_output(db)
+        runs = self._runs_to_restore(db, journal, progress, total)
+        with ThreadPoolExecutor(_THREADS) as threads:
+            while batch := list(islice(runs, _BATCH)):
+                self._bring_batch(db, journal, threads, batch)
+
+    def _runs_to_restore(
+        self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback, total: int
+    ) -> Iterator[RunWithOutput]:
+        """Iterate over the runs that the journal does not list. Count the others as complete, and report progress."""
         seen = 0
 
         def is_wanted(run_id: str, finished_at: int | None) -> bool:
-            """Return whether a run still has to be restored. Also report progress, and count a run that is skipped."""
             nonlocal seen
             progress(f"restoring the logs of {total:,} runs", seen, total)
             seen += 1
@@ -143,29 +159,32 @@ class RestoredContents:
                 self.runs += 1
             return not is_done
 
-        runs = backup_queries.runs_with_output(db, is_wanted)
-        with ThreadPoolExecutor(_THREADS) as threads:
-            while batch := list(islice(runs, _BATCH)):
-                run_ids = [run.id for run in batch]
-                archived = backup_queries.archived(db, run_ids)
-                locations = map(archived.get, run_ids)
-                members = map(self._find, run_ids)
-                results = threads.map(self._bring_run, batch, locations, members)
-                for run, (flaw, new_place) in zip(batch, results, strict=True):
-                    self._note_result(journal, run, flaw, new_place)
-                    if new_place:
-                        restores.note_archived(db, run.id, self._url, new_place)
-                journal.commit()
+        return backup_queries.runs_with_output(db, is_wanted)
 
-    def _note_result(self, journal: RestoreJournal, run: RunWithOutput, flaw: str, new_place: str) -> None:
+    def _bring_batch(
+        self, db: sqlite3.Connection, journal: RestoreJournal, threads: ThreadPoolExecutor, batch: list[RunWithOutput]
+    ) -> None:
+        """Restore the logs of several runs in parallel. Only the calling thread uses the databases."""
+        run_ids = [run.id for run in batch]
+        archived = backup_queries.archived(db, run_ids)
+        archive_locations = map(archived.get, run_ids)
+        pack_members = map(self._find_in_packs, run_ids)
+        results = threads.map(self._bring_run, batch, archive_locations, pack_members)
+        for run, result in zip(batch, results, strict=True):
+            self._note_result(journal, run, result)
+            if result.new_place:
+                restores.note_archived(db, run.id, self._url, result.new_place)
+        journal.commit()
+
+    def _note_result(self, journal: RestoreJournal, run: RunWithOutput, result: _LogsResult) -> None:
         """Count a run's logs as unreadable or complete. Journal them if a repeated restore may skip them."""
-        if flaw:
-            self.unreadable.append(UnreadableItem(f"the logs of {run.title}", flaw))
+        if result.flaw:
+            self.unreadable.append(UnreadableItem(f"the logs of {run.title}", result.flaw))
             return
         self.runs += 1
         # A new place is written to the state, and is lost if this restore is interrupted. The next restore must then
         # find the place again, so it must not skip the run.
-        if run.is_over and not new_place:
+        if run.is_over and not result.new_place:
             journal.add(self._journal_entry(run.id, run.finished_at))
 
     def _journal_entry(self, run_id: str, finished_at: int | None) -> str:
@@ -174,25 +193,22 @@ class RestoredContents:
 
     def _bring_run(
         self, run: RunWithOutput, archived: tuple[str, str] | None, member: PackMember | None
-    ) -> tuple[str, str]:
-        """Restore one run's logs, and return (flaw, new place).
-
-        The new place is "" unless the logs were found at a place in the archive that the state does not know.
+    ) -> _LogsResult:
+        """Restore one run's logs from the backup or else from the archive, and verify them.
 
         `archived` is the archive's URL and the place according to the state. `member` locates the logs in the packs.
         """
         target = MasterPath.OUTPUT.within(self._data_dir) / run.id
         flaw = self._repair_from_backup(run, member, target)
-        # If there is still a flaw, try the archive.
         new_place = ""
         try:
-            if flaw and run.is_over:
-                found = archived or self._place_in_archive(run.id)
-                if found:
-                    url, found_place = found
-                    self._bring_archived(run, url, found_place, target=target)
-                    flaw = copies.verify_logs(target, run)
-                    new_place = "" if archived else found_place
+            may_be_in_archive = bool(flaw) and run.is_over
+            if may_be_in_archive and archived:
+                url, place = archived
+                flaw = self._fetch_archived_logs(run, url, place, target=target)
+            elif may_be_in_archive and (found_place := self._search_archive(run.id)) is not None:
+                flaw = self._fetch_archived_logs(run, self._url, found_place, target=target)
+                new_place = found_place
             if any(target.glob("*.stub")):  # a stub points to logs in the archive
                 self._raise_if_archive_failed()
                 copies.verify_archived_logs(target, reads_all=self._reads_all)
@@ -200,19 +216,19 @@ class RestoredContents:
             if error.code is not Code.STORAGE:  # a damaged file does not mean that the whole archive is failing
                 self._archive_error = error
             flaw = error.message
-        return flaw, new_place
+        return _LogsResult(flaw, new_place)
 
     def _repair_from_backup(self, run: RunWithOutput, member: PackMember | None, target: Path) -> str:
         """Replace a run's logs at `target` with the backup's copy if that is better. Return the remaining flaw."""
         flaw = copies.verify_logs(target, run)
-        fresh = target.with_suffix(".mending")
-        shutil.rmtree(fresh, ignore_errors=True)
+        new_copy = target.with_suffix(".mending")
+        shutil.rmtree(new_copy, ignore_errors=True)
         may_be_incomplete = flaw or not run.is_over or not target.exists()
-        if may_be_incomplete and self._copy_saved_logs(run.id, member, fresh):
-            if _is_better(fresh, target, run, has_flaw=bool(flaw)):
-                _put_in_place(fresh, target)
+        if may_be_incomplete and self._copy_saved_logs(run.id, member, new_copy):
+            if _is_backup_better(new_copy, target, run, has_flaw=bool(flaw)):
+                _replace_directory(new_copy, target)
                 flaw = copies.verify_logs(target, run)
-            shutil.rmtree(fresh, ignore_errors=True)
+            shutil.rmtree(new_copy, ignore_errors=True)
         if flaw and self._backup is not None and member is not None:
             packs.mark_suspect(self._backup, member)  # makes the next backup verify the pack
         return flaw
@@ -233,10 +249,8 @@ class RestoredContents:
                     raise
         return into.exists()
 
-    def _place_in_archive(self, run_id: str) -> tuple[str, str] | None:
-        """Search the archive for a run's logs that were uploaded after the backup was taken.
-
-        Return the archive's URL and the place, or None.
+    def _search_archive(self, run_id: str) -> str | None:
+        """Search the archive for a run's logs that were uploaded after the backup was taken, and return their place.
 
         Only a place that has the log index counts: the index is uploaded last, so it proves that the copy is complete.
         """
@@ -245,13 +259,15 @@ class RestoredContents:
         self._raise_if_archive_failed()
         names = [name for name, _ in archive_at(self._url).objects_below(f"{self._cluster_id}/{run_id}")]
         places = [name.removesuffix("/index") for name in names if name.endswith("/index")]
-        return (self._url, max(places)) if places else None
+        return max(places, default=None)
 
-    def _bring_archived(self, run: RunWithOutput, url: str, place: str, *, target: Path) -> None:
+    def _fetch_archived_logs(self, run: RunWithOutput, url: str, place: str, *, target: Path) -> str:
+        """Replace a run's logs at `target` with stubs that point to the archive. Return the remaining flaw."""
         self._raise_if_archive_failed()
-        fresh = target.with_suffix(".mending")
-        fetch_stubs(url, f"{self._cluster_id}/{run.id}/{place}", fresh)
-        _put_in_place(fresh, target)
+        new_copy = target.with_suffix(".mending")
+        fetch_stubs(url, f"{self._cluster_id}/{run.id}/{place}", new_copy)
+        _replace_directory(new_copy, target)
+        return copies.verify_logs(target, run)
 
     def _raise_if_archive_failed(self) -> None:
         if self._archive_error is not None:
@@ -283,10 +299,13 @@ class RestoredContents:
         journal.commit()
         lost = backup_queries.artifacts(db, flaws) if flaws else []
         self.unreadable += [UnreadableItem(f"the artifact {title}", flaws[bundle]) for title, bundle in lost]
+        self._forget_missing_caches(db)
+
+    def _forget_missing_caches(self, db: sqlite3.Connection) -> None:
+        """Remove each cache from the state unless the data directory has its root block. Caches are not restored."""
         caches = backup_queries.cache_bundles(db)
         blocks = MasterPath.BLOCKS.within(self._data_dir)
-        # Caches are not restored. Keep only those whose root block is in the data directory. A block's file is in a
-        # subdirectory that is named after the first two digits of its digest.
+        # A block's file is in a subdirectory that is named after the first two digits of its digest.
         restores.forget_caches(db, [root for root in caches if not (blocks / root[:2] / root).exists()])
 
     def _bring_bundle(self, bundle: str, journal: RestoreJournal) -> str:
@@ -294,12 +313,12 @@ class RestoredContents:
 
         Return "" if it is complete, otherwise a description of what is missing.
         """
-        flaw = self._bring_blocks_of(bundle, journal)
+        flaw = self._bring_bundle_blocks(bundle, journal)
         if flaw and self._archive_error:  # the archive might have had the missing blocks
             return f"{flaw}, and {self._archive_error.message}"
         return flaw
 
-    def _bring_blocks_of(self, bundle: str, journal: RestoreJournal) -> str:
+    def _bring_bundle_blocks(self, bundle: str, journal: RestoreJournal) -> str:
         """Restore a bundle's root block and the blocks that it lists, and return the flaw."""
         try:
             root = self._bring_block(bytes.fromhex(bundle))
@@ -336,7 +355,7 @@ class RestoredContents:
         if self._backup is None:
             return None
         stored = copies.read_verified_block(self._backup, digest, as_stored=True)
-        if stored is None and (member := self._find(digest.hex())) is not None:
+        if stored is None and (member := self._find_in_packs(digest.hex())) is not None:
             stored = packs.read_block(self._backup, member, as_stored=True)
             if stored is None:
                 packs.mark_suspect(self._backup, member)
@@ -375,19 +394,19 @@ def _has_packs(backup: Path) -> bool:
     return False
 
 
-def _is_better(saved: Path, here: Path, run: RunWithOutput, *, has_flaw: bool) -> bool:
+def _is_backup_better(backup_copy: Path, local_copy: Path, run: RunWithOutput, *, has_flaw: bool) -> bool:
     """Return whether the backup's copy of a run's logs should replace the local copy."""
-    if not here.exists():
+    if not local_copy.exists():
         return True
-    saved_records, _ = run_index.extent(saved / "index")
-    local_records, _ = run_index.extent(here / "index")
-    is_longer = saved_records > local_records
+    backup_records, _ = run_index.extent(backup_copy / "index")
+    local_records, _ = run_index.extent(local_copy / "index")
+    is_longer = backup_records > local_records
     is_wanted = has_flaw or (is_longer and not run.is_over)
-    return is_wanted and copies.verify_logs(saved, run) == ""
+    return is_wanted and copies.verify_logs(backup_copy, run) == ""
 
 
-def _put_in_place(fresh: Path, target: Path) -> None:
+def _replace_directory(new_copy: Path, target: Path) -> None:
     """Rename a directory to a run's log directory. An existing directory is moved aside, not deleted."""
     if target.exists():
         target.rename(target.with_name(f"{target.name}.{wire.new_id()}.aside"))
-    fresh.rename(target)
+    new_copy.rename(target)

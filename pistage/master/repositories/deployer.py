@@ -1,20 +1,14 @@
 """Decides, on the leader, whether each waiting deployment may proceed, and proposes that verdict.
 
-A `DeploymentCase` has the data for one decision. `own` is the waiting deployment, and `stored` its repository. `begun`
-lists the deployments that have already started in the environment, latest first. They may belong to newer runs than
-`own`. `fence` is the version of the environment's state, and a verdict is ignored if that has changed since.
+A `DeploymentCase` is the input of one decision: the waiting deployment (`own`), its repository (`stored`), and the
+deployments that have already started in its environment (`begun`, latest first). The decision has three stages:
 
-A deployment's release is what it deploys, and `contents` is the release's digest. A "retirement" is a deployment that
-removes its environment. An `Ancestry` reads a repository's Git history, to tell which of two commits is newer.
+1. Order: the environment's rule must allow the deployment, and no newer one may have taken its place.
+2. Secrets: the task must be allowed to get its secrets.
+3. Release: what the task deploys is identified by a digest, `contents`, and compared with rolled-back releases.
 
-A `DeploymentVerdict` lets the deployment proceed unless it has one of these reasons:
-
-- `refusal` fails the deployment, and `superseded` cancels it.
-- `problem` postpones the decision.
-- `doubt` requires the confirmation of an admin, and `question` that of a user with the runner role.
-
-A refusal may have a "remedy", which says how to fix its cause. `refusal_problem` then holds both as JSON. Despite its
-name, that field is unrelated to `problem`.
+The resulting `DeploymentVerdict` lets the deployment proceed, fails it (`refusal`), cancels it (`superseded`),
+postpones the decision (`problem`), or asks for a confirmation by an admin (`doubt`) or a runner (`question`).
 """
 
 from __future__ import annotations
@@ -22,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import limits
 from pistage.core.commands import DecideDeployments, DeploymentVerdict, versions
@@ -43,6 +37,13 @@ log = logging.getLogger(__name__)
 _RETRY_S: Final = 5.0
 
 
+class _Round(NamedTuple):
+    """The result of deciding once on all waiting deployments of an environment."""
+
+    has_proposed: bool  # a verdict was proposed through Raft
+    has_postponed: bool  # a deployment needs another decision later
+
+
 class Deployer:
     """Decides whether each task that is waiting to deploy to an environment may proceed.
 
@@ -60,7 +61,9 @@ class Deployer:
         self._replica = replica
         self._ancestry_of = ancestry_of
         self._contents_of = contents_of
-        self._workers = DueWorkers(replica, self._due, self._follow, waiting="deployment decisions are delayed")
+        self._workers = DueWorkers(
+            replica, self._due_environments, self._decide_or_wait, waiting="deployment decisions are delayed"
+        )
 
     async def serve(self) -> None:
         """Decide whether each waiting deployment may proceed, until cancelled."""
@@ -72,33 +75,31 @@ class Deployer:
         Return whether any decision was proposed through Raft.
         """
         has_proposed_any = False
-        for environment in await self._due():
-            has_proposed, _ = await self._decide(environment)
-            if has_proposed:
+        for environment in await self._due_environments():
+            result = await self._decide(environment)
+            if result.has_proposed:
                 has_proposed_any = True
         return has_proposed_any
 
-    async def _due(self) -> list[EnvironmentKey]:
+    async def _due_environments(self) -> list[EnvironmentKey]:
         async with self._replica.reader.single() as snapshot:
             return await deployment_queries.due_environments(snapshot)
 
-    async def _follow(self, environment: EnvironmentKey) -> bool:
+    async def _decide_or_wait(self, environment: EnvironmentKey) -> bool:
         """Decide once for an environment, and return whether `DueWorkers` should check it again."""
-        has_proposed, has_postponed = await self._decide(environment)
-        if has_postponed and not has_proposed:
+        result = await self._decide(environment)
+        if result.has_postponed and not result.has_proposed:
             await asyncio.sleep(_RETRY_S)
-        return has_proposed or has_postponed
+        return result.has_proposed or result.has_postponed
 
-    async def _decide(self, environment: EnvironmentKey) -> tuple[bool, bool]:
-        """Decide whether each deployment that is waiting for one environment may proceed.
-
-        Returns two flags: whether any decision was proposed through Raft, and whether any had to be postponed.
-        """
+    async def _decide(self, environment: EnvironmentKey) -> _Round:
+        """Decide on each deployment that is waiting for one environment, and propose the verdicts."""
         async with self._replica.reader.snapshot() as snapshot:
             cases = await deployment_queries.due_cases(snapshot, *environment)
-        repositories = {one.repository_id: one.stored for one in cases if one.stored is not None}
-        ancestries = {key: self._ancestry_of(one) for key, one in repositories.items()}
-        verdicts = [await self._check_or_refuse(one, ancestries.get(one.repository_id)) for one in cases]
+        repositories = {case.repository_id: case.stored for case in cases if case.stored is not None}
+        # Each `Ancestry` reads a repository's Git history, to tell which of two commits is newer.
+        ancestries = {repository_id: self._ancestry_of(stored) for repository_id, stored in repositories.items()}
+        verdicts = [await self._check_or_refuse(case, ancestries.get(case.repository_id)) for case in cases]
         to_propose = []
         for verdict, case in zip(verdicts, cases, strict=True):
             # `case.has_problem` means that the previous verdict was a postponement, which need not be recorded again.
@@ -107,7 +108,7 @@ class Deployer:
                 to_propose.append(verdict)
         if to_propose:
             await self._replica.propose(DecideDeployments(verdicts=tuple(to_propose)))
-        return bool(to_propose), any(one.problem for one in verdicts)
+        return _Round(has_proposed=bool(to_propose), has_postponed=any(verdict.problem for verdict in verdicts))
 
     async def _check_or_refuse(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
         """Refuse a deployment whose state cannot be read, since an exception would crash each leader in turn."""
@@ -121,53 +122,40 @@ class Deployer:
             return DeploymentVerdict(run_id=case.run_id, position=case.position, fence=case.fence, refusal=refusal)
 
     async def _check(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
-        """Decide on a deployment in three stages. One that is refused, superseded or postponed skips the later stages.
-
-        1. `verdict_of` applies the environment's access rule, and compares the deployment with those in `begun`.
-        2. The task must be allowed to get ("be granted") its secrets.
-        3. The release is identified, and compared with the releases that were rolled back.
-
-        The version checks leave out the fields of the verdict that an older master does not know.
-        """
+        """Take a deployment through the three stages. A verdict omits the fields that some master does not know."""
         verdict = await verdict_of(case, ancestry)
-        has_remedies = self._replica.command_version >= versions.STORED_REMEDIES_SINCE
+        has_remedies = self._all_masters_support(versions.STORED_REMEDIES_SINCE)
         if not has_remedies:
             verdict = replace(verdict, refusal_problem="")
         if verdict.refusal or verdict.superseded or verdict.problem:
-            has_codes = self._replica.command_version >= versions.REASON_CODES_SINCE
+            has_codes = self._all_masters_support(versions.REASON_CODES_SINCE)
             return verdict if has_codes else replace(verdict, superseded_by="")
+
         if refusal := await self._refusal_of_grants(case):
-            if refusal.code is Code.UNAVAILABLE:
-                return replace(verdict, problem=f"waits for its secrets: {refusal}"[: limits.REASON_CHARS_MAX])
-            return replace(verdict, refusal=str(refusal), refusal_problem=problem_text(refusal) if has_remedies else "")
-        if self._replica.command_version < versions.PAUSES_SINCE:
+            return _with_secrets_refusal(verdict, refusal, has_remedies=has_remedies)
+
+        if not self._all_masters_support(versions.PAUSES_SINCE):
             verdict = _with_rollback_question(verdict, case)
-        if self._replica.command_version < versions.ENVIRONMENT_RULES_SINCE:
+        if not self._all_masters_support(versions.ENVIRONMENT_RULES_SINCE):
             # These masters know neither releases nor `question`, so an admin must confirm instead, as for a `doubt`.
             return replace(verdict, doubt=verdict.doubt or verdict.question, question="")
+
         verdict = await self._with_release(verdict, case)
-        return await self._rechecked_against_rollbacks(verdict, case, ancestry)
-
-    async def _rechecked_against_rollbacks(
-        self, verdict: DeploymentVerdict, case: DeploymentCase, ancestry: Ancestry | None
-    ) -> DeploymentVerdict:
-        """Decide again if the release has only just been identified, and a newer run is a rollback.
-
-        `verdict_of` checks whether the deployment has the very release that such a rollback replaced. It could not do
-        that while the release was unknown.
-
-        This recurses only once. The second time, the case has its `contents`, so `_with_release` adds none to the
-        verdict.
-        """
-        # Despite its name, a higher `age` means a newer run.
-        has_later_rollback = any(one.is_rollback and one.age > case.own.age for one in case.begun)
-        if verdict.contents and has_later_rollback:
-            identified = replace(case, own=replace(case.own, contents=verdict.contents))
-            return replace(await self._check(identified, ancestry), contents=verdict.contents)
+        if verdict.contents and _has_newer_rollback(case):
+            # `verdict_of` could not yet tell whether that rollback replaced this very release, so start over. The case
+            # now has its `contents`, so the second verdict gets none, and the recursion ends there.
+            case_with_release = replace(case, own=replace(case.own, contents=verdict.contents))
+            return replace(await self._check(case_with_release, ancestry), contents=verdict.contents)
         return verdict
 
+    def _all_masters_support(self, command_version: int) -> bool:
+        return self._replica.command_version >= command_version
+
     async def _with_release(self, verdict: DeploymentVerdict, case: DeploymentCase) -> DeploymentVerdict:
-        """Identify a deployment's release if that is still unknown. A rollback has the release that it repeats."""
+        """Identify a deployment's release if that is still unknown.
+
+        A rollback has the release that it repeats. A retirement, which removes its environment, has none.
+        """
         if self._contents_of is None or case.own.contents or case.own.is_retirement or case.own.is_rollback:
             return verdict
         try:
@@ -185,6 +173,21 @@ class Deployer:
         except PistageError as refusal:
             return refusal
         return None
+
+
+def _with_secrets_refusal(
+    verdict: DeploymentVerdict, refusal: PistageError, *, has_remedies: bool
+) -> DeploymentVerdict:
+    """Postpone the decision if the task's secrets are only unavailable for now, and otherwise fail the deployment."""
+    if refusal.code is Code.UNAVAILABLE:
+        return replace(verdict, problem=f"waits for its secrets: {refusal}"[: limits.REASON_CHARS_MAX])
+    refusal_with_remedy = problem_text(refusal) if has_remedies else ""
+    return replace(verdict, refusal=str(refusal), refusal_problem=refusal_with_remedy)
+
+
+def _has_newer_rollback(case: DeploymentCase) -> bool:
+    # Despite its name, a higher `age` means a newer run.
+    return any(other.is_rollback and other.age > case.own.age for other in case.begun)
 
 
 def _with_rollback_question(verdict: DeploymentVerdict, case: DeploymentCase) -> DeploymentVerdict:

@@ -3,12 +3,10 @@
 Normally a password is encrypted, and the stored text has only a reference to it. Plaintext passwords were stored while
 a master or an agent was too old to support such references.
 
-After a search, a `RecordRedacted` command saves a run id: all runs before that id are free of plaintext passwords. The
-next search, even on a new leader, reads only the newer runs.
+After a search, a `RecordRedacted` command saves its "position", a run id: all earlier runs are free of plaintext
+passwords. The next search, even on a new leader, reads only the newer runs.
 
-To "take" a password is to move it out of a text, into the `SecretInputStore`. That store is called `given` because it
-also holds the secret values that users give to runs. `TextOf` is the kind of record that has the text: a run, a task,
-an action, a schedule, a webhook or an `after` rule.
+To "take" a password is to move it out of a text and into the `SecretInputStore`.
 """
 
 from __future__ import annotations
@@ -42,19 +40,15 @@ _RECORD_EVERY_S: Final = 3_600.0
 _COMMITTED_WITHIN_MS: Final = 600_000  # a run gets its id shortly before it is committed
 _BEFORE_ALL_RUNS: Final = ""  # sorts before every run id
 _OWNER: Final = "pistage"
-_AT_ONCE: Final = 100  # documents per Raft command
+_TEXTS_PER_BATCH: Final = 100  # documents per Raft command
 
 
-class _Found(Mutable, kw_only=False):
-    """A batch of stored pipeline files or tasks from which plaintext registry passwords were extracted.
+class _Batch(Mutable, kw_only=False):
+    """Pipeline files or tasks that have been rewritten in memory, and the passwords that were extracted from them."""
 
-    `texts` holds the rewritten documents, and `passwords` the extracted values by project and name. `row` is the last
-    database row that was read.
-    """
-
-    row: int
+    last_row: int  # the last database row that was read
     texts: list[StoredText] = field(default_factory=list)
-    passwords: Hidden[dict[str, dict[str, str]]] = field(default_factory=dict)
+    passwords: Hidden[dict[str, dict[str, str]]] = field(default_factory=dict)  # by project and storage name
 
 
 class PasswordMigration:
@@ -65,48 +59,49 @@ class PasswordMigration:
 
     def __init__(self, replica: Replica, given: SecretInputStore) -> None:
         self._replica = replica
-        self._given = given
+        self._secret_inputs = given
 
     async def serve(self) -> None:
         """Encrypt the plaintext registry passwords in stored pipeline files, and do so again whenever more are stored.
 
         Runs until cancelled.
         """
-        self._given.has_passwords_left = True  # a previous leader may have stored some
-        record_at_s = time.monotonic() + _RECORD_EVERY_S
+        self._secret_inputs.has_passwords_left = True  # a previous leader may have stored some
+        next_save_s = time.monotonic() + _RECORD_EVERY_S
         while True:
             try:
                 # Even if no passwords are expected, search every hour, to save how far the runs are free of them.
-                is_time_to_record = self._may_record and time.monotonic() >= record_at_s
-                is_due = self._given.has_passwords_left or is_time_to_record
-                if is_due and await self._given.may_take_passwords():
-                    self._given.has_passwords_left = False
-                    record_at_s = time.monotonic() + _RECORD_EVERY_S
+                is_time_to_save = self._can_save_progress and time.monotonic() >= next_save_s
+                is_due = self._secret_inputs.has_passwords_left or is_time_to_save
+                if is_due and await self._secret_inputs.may_take_passwords():
+                    self._secret_inputs.has_passwords_left = False
+                    next_save_s = time.monotonic() + _RECORD_EVERY_S
                     await self._search()
             except PistageError as error:
-                self._given.has_passwords_left = True
+                self._secret_inputs.has_passwords_left = True
                 log.info("encrypting stored passwords failed; will retry: %s", error)
             await asyncio.sleep(_LOOK_EVERY_S)
 
     @property
-    def _may_record(self) -> bool:
+    def _can_save_progress(self) -> bool:
         """Return whether all masters support the command that saves the progress of the search."""
         return self._replica.command_version >= versions.SINCE[RecordRedacted]
 
     async def _search(self) -> None:
         """Encrypt the passwords that were stored since the saved position. If there are none, advance the position."""
         # Run ids sort by time, and every run with an id below this one has been committed by now.
-        before = ids.make_id(at_ms=max(0, wire.now_ms() - _COMMITTED_WITHIN_MS), entropy=bytes(10))
+        new_position = ids.make_id(at_ms=max(0, wire.now_ms() - _COMMITTED_WITHIN_MS), entropy=bytes(10))
         async with self._replica.reader.snapshot() as snapshot:
-            recorded = await secret_queries.redacted_before(snapshot)
+            saved_position = await secret_queries.redacted_before(snapshot)
             # A clock that was ahead may have saved a position in the future, which would hide new runs.
-            is_in_future = bool(recorded) and ids.time_of(recorded) > wire.now_ms()
-            first_run = _BEFORE_ALL_RUNS if is_in_future else recorded
-            has_new_runs = await secret_queries.has_runs_between(snapshot, first_run, before)
-        if await self._take_all(first_run):  # search again: more passwords may have been stored meanwhile
-            self._given.has_passwords_left = True
-        elif has_new_runs and self._may_record:
-            await self._replica.propose(RecordRedacted(before=before))
+            is_in_future = bool(saved_position) and ids.time_of(saved_position) > wire.now_ms()
+            first_run = _BEFORE_ALL_RUNS if is_in_future else saved_position
+            has_new_runs = await secret_queries.has_runs_between(snapshot, first_run, new_position)
+        changed_count = await self._take_all(first_run)
+        if changed_count:  # search again: more passwords may have been stored meanwhile
+            self._secret_inputs.has_passwords_left = True
+        elif has_new_runs and self._can_save_progress:
+            await self._replica.propose(RecordRedacted(before=new_position))
 
     async def _take_all(self, first_run: str) -> int:
         """Move plaintext registry passwords out of stored pipeline files and tasks, into encrypted storage.
@@ -114,49 +109,48 @@ class PasswordMigration:
         Runs with an id below `first_run` are skipped. Return how many files and tasks were changed.
         """
         count = 0
-        for kind in TextOf:
-            row = 0
-            while (found := await asyncio.to_thread(self._next_batch, kind, row, first_run)) is not None:
-                row = found.row
-                if not found.texts:
+        for kind in TextOf:  # the kinds of records that have such texts, such as runs, actions and schedules
+            last_row = 0
+            while (batch := await asyncio.to_thread(self._read_batch, kind, last_row, first_run)) is not None:
+                last_row = batch.last_row
+                if not batch.texts:
                     continue
-                is_first_change = count == 0
-                if is_first_change:
+                if count == 0:
                     # Purge the passwords from the Raft log first. If this leader fails midway, the next one may find no
                     # password in the state, and would then not purge the log.
                     await self._replica.propose(ForgetLog())
-                for project, passwords in found.passwords.items():
-                    await self._given.keep(project, passwords, _OWNER)
-                await self._replica.propose(ReplaceTexts(texts=tuple(found.texts)))
-                count += len(found.texts)
+                await self._store_batch(batch)
+                count += len(batch.texts)
         if count:
             log.info("encrypted the registry passwords of %d stored pipeline files and tasks", count)
             await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state
         return count
 
-    def _next_batch(self, kind: TextOf, after: int, first_run: str) -> _Found | None:
-        """Read the next batch of stored pipeline files or tasks that contain plaintext passwords, and rewrite them in
-        memory without the passwords.
+    async def _store_batch(self, batch: _Batch) -> None:
+        """Store the passwords encrypted, and then the texts that refer to them."""
+        for project, passwords in batch.passwords.items():
+            await self._secret_inputs.keep(project, passwords, _OWNER)
+        await self._replica.propose(ReplaceTexts(texts=tuple(batch.texts)))
 
-        Reading continues after the database row `after`. Returns None if there are no more rows.
-        """
-        found = _Found(after)
+    def _read_batch(self, kind: TextOf, after_row: int, first_run: str) -> _Batch | None:
+        """Read the next texts that contain passwords, and rewrite them in memory. Return None if no row is left."""
+        batch = _Batch(last_row=after_row)
         size = 0
         with closing(connect_reader(self._replica.reader.path)) as db:
-            for row, text, project, *key in secret_queries.texts_with_passwords(db, kind, after, first_run):
-                found.row = row
-                passwords_of_project = found.passwords.setdefault(project, {})
-                changed = _without(kind, text, partial(self._name, passwords_of_project))
-                if changed != text:
-                    found.texts.append(StoredText(of=kind, key=tuple(map(str, key)), text=changed))
-                    size += len(changed)
-                if len(found.texts) >= _AT_ONCE or size > limits.MIB:
+            for row, text, project, *key in secret_queries.texts_with_passwords(db, kind, after_row, first_run):
+                batch.last_row = row
+                passwords_of_project = batch.passwords.setdefault(project, {})
+                rewritten = _without(kind, text, partial(self._collect_password, passwords_of_project))
+                if rewritten != text:
+                    batch.texts.append(StoredText(of=kind, key=tuple(map(str, key)), text=rewritten))
+                    size += len(rewritten)
+                if len(batch.texts) >= _TEXTS_PER_BATCH or size > limits.MIB:
                     break
-        return found if found.row > after else None
+        return batch if batch.last_row > after_row else None
 
-    def _name(self, passwords: dict[str, str], password: str) -> str:
+    def _collect_password(self, passwords: dict[str, str], password: str) -> str:
         """Return the name under which `password` will be stored, and add it to `passwords` under that name."""
-        name = KEPT_PASSWORD + self._given.name(password)  # a prefix, and an identifier derived from the password
+        name = KEPT_PASSWORD + self._secret_inputs.name(password)
         passwords[name] = password
         return name
 

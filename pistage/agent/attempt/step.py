@@ -1,4 +1,18 @@
-"""Takes each step from its start to its reported result: opens its log, runs its tries, and collects its outputs."""
+"""Takes each step of an attempt from its start to its reported result.
+
+A step goes through these stages:
+
+1. Its cache is restored, and its log is opened.
+2. Its commands run, with any retries. Once they have exited, the step has "ended".
+3. Its log is completed, and its outputs and artifacts are collected.
+4. Its result is reported. The step has then "finished".
+5. The caches that are due are saved. After its last step, a container (`step.context`) is "retired", which removes it
+   in the background.
+
+A "stop" is a request to end the attempt early, such as a cancellation. A cleanup step, such as one with `when: always`,
+may still start until the time for cleanup is up. Many methods therefore take `cases`, the `when` conditions of the step
+and of the blocks around it.
+"""
 
 from __future__ import annotations
 
@@ -56,25 +70,15 @@ _LONG_OUTPUT_DELAY_S = 1.0
 class StepRunner:
     """Runs the steps of one attempt and records which one failed first.
 
-    A step has "ended" when its commands have exited, and is "finished" when its result has been reported. Its container
-    (`step.context`) is "retired", which removes it in the background, when every step in it has finished and saved its
-    cache. A cache is saved either after a certain step, or after the last step of its container.
-
     `entry` is the attempt's record in the agent's journal on disk. `entry.assign` is the master's message that assigned
-    the attempt, with its task. `files` is the task's Git checkout, and `brake` receives the stops described below.
+    the attempt, with its task. `files` is the task's Git checkout, and `brake` receives the stops.
 
     After an agent restart, `run` is called for every step again. It continues from the progress in the journal, so a
     finished step does not run twice.
 
-    A "stop" is a request to end the attempt early, such as a cancellation. Many methods take `cases`, the `when`
-    conditions of the step and of the blocks around it. `_stops.is_over(cases)` tells whether a stop forbids that step
-    to start. A cleanup step, such as one with `when: always`, may still start until the time for cleanup is up.
-
-    Masks are the values to hide from users. There are two sets:
-
-    - `_added_masks.base` has only the attempt's secrets. A step's log starts with this set. When a step prints
-      `::add-mask::VALUE`, the log also hides VALUE from that point on.
-    - `masks` has the secrets and all values added so far. It is for other text, such as a step's summary.
+    `masks` has the values to hide in text such as a step's summary: the secrets, and all values that steps have added
+    with `::add-mask::`. A step's log starts with only the secrets (`added.base`), and hides each added value from the
+    point at which it was added.
     """
 
     def __init__(
@@ -245,7 +249,7 @@ class StepRunner:
     async def run(self, step: Step, *, skip_reason: str | None, cases: Cases = NO_CASES) -> bool:
         """Run a step and report its result. Return whether later steps may treat it as a success."""
         if (known := self._progress.finished.get(step.id)) is not None:
-            return await self._recall_finished(step, known.result, cases)
+            return await self._continue_finished(step, known.result, cases)
         reason = skip_reason or step.skip_reason
         if reason is not None:
             return await self._finish(step, results.skipped(reason), active=None)
@@ -256,10 +260,10 @@ class StepRunner:
             return False
         return await self._execute(step, cases)
 
-    async def _recall_finished(self, step: Step, result: Result, cases: Cases) -> bool:
+    async def _continue_finished(self, step: Step, result: Result, cases: Cases) -> bool:
         """Handle a step that an earlier agent process has finished. Return whether it counts as a success."""
         if self._caches.is_saving(step):  # that process was interrupted while it saved the step's cache
-            return await self._wrap_up(step, result, cases)
+            return await self._save_caches_and_retire(step, result, cases)
         # If the earlier process finished all steps in this container, it may have exited before it retired the
         # container. A `publish` step has no container.
         if step.publish is None and step.context not in self._steps_left:
@@ -274,6 +278,19 @@ class StepRunner:
             await self._caches.restore(step, cases)  # installs the tools too
         if is_new and step.tools and not self._has_containers:
             note_ignored_tools(self._entry, step)
+        active = self._open_log(step, is_new=is_new)
+        try:
+            commands_result = await self._run_commands(active, cases)
+            result = await self._complete_log(active, commands_result)
+            result = await self._collect_outputs(active, result)
+            result = await self._upload_artifacts(step, result, cases)
+            return await self._finish(step, result, active, cases)
+        finally:
+            del self._logs[step.id]
+            self._outbox.drop(active.output.keys)
+
+    def _open_log(self, step: Step, *, is_new: bool) -> ActiveStep:
+        """Open a step's log, and return the step as an active one. `is_new` is false for a resumed step."""
         output = self._logs[step.id] = StepOutput(
             self._outbox,
             self._assign.attempt_id,
@@ -286,45 +303,37 @@ class StepRunner:
         output.settings.on_annotation = active.annotations.add
         needs_long_delay = not is_new or names_mask(step)
         output.settings.delay = OutputDelay(_LONG_OUTPUT_DELAY_S if needs_long_delay else _OUTPUT_DELAY_S)
-        try:
-            result = await self._outcome(active, cases)
-            result = await self._with_outputs(active, result)
-            result = await self._with_artifacts(step, result, cases)
-            return await self._finish(step, result, active, cases)
-        finally:
-            del self._logs[step.id]
-            self._outbox.drop(output.keys)
+        return active
 
-    async def _outcome(self, active: ActiveStep, cases: Cases) -> Result:
-        """Run the step and return its result.
-
-        Before returning, wait until the master has stored the step's log, or as much of it as the master accepts.
-        """
+    async def _run_commands(self, active: ActiveStep, cases: Cases) -> Result | None:
+        """Run the step until it has ended, and return its result. Return None if the master refuses its log."""
         step = active.step
-        output = active.output
-        result: Result | None = None  # stays None only if the master refuses the log
         try:
             if not self._stops.is_over(cases):  # otherwise the stop is the step's result
                 self._tools.begin(step)  # raises ExecutionError if the step's tools could not be provided
             if step.build is not None:
                 await self._prepare_build(active, cases)
-            result = await self._tries.run(active, cases)
+            return await self._tries.run(active, cases)
         except StoppedError as interruption:
-            result = self._progress.interrupted(step, interruption, cases)
+            return self._progress.interrupted(step, interruption, cases)
         except ExecutionError as failure:
             result = results.failed(failure.failure, failure.reason, failure.exit_code)
             if failure.failure is FailureClass.LOST:
                 self._stops.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=failure.reason))
-            output.is_cut_off |= failure.is_cut_off
+            active.output.is_cut_off |= failure.is_cut_off
+            return result
         except OutputRefusedError:
-            pass  # `complete` raises the same error, which is reported below
+            return None  # `_complete_log` gets the same error, and reports it
         finally:
             self._ended.add(step.id)
             self._step_ended.set()
+
+    async def _complete_log(self, active: ActiveStep, result: Result | None) -> Result:
+        """Wait until the master has stored the step's log, or as much of it as it accepts. Return the step's result."""
         try:
             # The log ends with a marker for missing output if it `is_cut_off`, or lacks one of the started commands.
-            started_commands = self._runner.count_of(step)
-            await output.complete(commands=started_commands)
+            started_commands = self._runner.count_of(active.step)
+            await active.output.complete(commands=started_commands)
         except OutputRefusedError as refusal:
             if result is None or result.state is State.SUCCEEDED:
                 return results.failed(FailureClass.FAILURE, f"its log could not be stored: {refusal}")
@@ -348,8 +357,8 @@ class StepRunner:
         env = self._commands.values_of(active.step)
         active.published = await publisher.publish(active.step, env, self.masks, active.output.say)
 
-    async def _with_outputs(self, active: ActiveStep, result: Result) -> Result:
-        """Collect the summary, outputs and environment variables that a finished step wrote. Return the step's result.
+    async def _collect_outputs(self, active: ActiveStep, result: Result) -> Result:
+        """Collect the summary, outputs and environment variables that an ended step wrote. Return the step's result.
 
         The returned result is `result`, except that a success becomes a failure if a collected value is invalid.
         """
@@ -375,7 +384,7 @@ class StepRunner:
         # If the steps have added too many masks, the summary cannot be masked completely.
         return not self._added_masks.has_overflowed
 
-    async def _with_artifacts(self, step: Step, result: Result, cases: Cases) -> Result:
+    async def _upload_artifacts(self, step: Step, result: Result, cases: Cases) -> Result:
         """Upload a step's artifacts before it counts as finished, so that a restarted agent repeats the upload."""
         try:
             if self._artifacts is not None:
@@ -402,9 +411,9 @@ class StepRunner:
             )
         )
         await self.holds.note_finished(step)  # if it was paused for debugging, the other steps may start again
-        return await self._wrap_up(step, result, cases)
+        return await self._save_caches_and_retire(step, result, cases)
 
-    async def _wrap_up(self, step: Step, result: Result, cases: Cases) -> bool:
+    async def _save_caches_and_retire(self, step: Step, result: Result, cases: Cases) -> bool:
         """Save the caches that are due after a finished step, and retire its container if no step is left there."""
         if result.state is State.SUCCEEDED:
             await self._caches.save_after_step(step, cases)

@@ -1,9 +1,14 @@
 """Confirms that a tag is unchanged by asking its registry directly, because the engine needs nine round trips for it.
 
-The first check of an image always goes through the engine. The agent then asks the registry itself in the background,
-which is called a "trial". It makes later checks directly only if the trial got the same digest as the engine. So a
-registry that the agent cannot reach costs no timeout, and the agent contacts no registry that the engine refuses to
-use.
+An image is checked directly only after a "trial" has shown that the agent gets the same answer as the engine:
+
+1. The first check goes through the engine.
+2. `compare` starts the trial, which asks the registry directly in the background.
+3. If both got the same digest, the image is "verified", and `is_unchanged` makes the later checks.
+4. Once a direct check does not confirm the local copy, the image needs a new trial.
+
+So a registry that the agent cannot reach costs no timeout, and the agent contacts no registry that the engine refuses
+to use.
 """
 
 from __future__ import annotations
@@ -47,6 +52,13 @@ class LocalCopy(Frozen):
     digests: Collection[str]
 
 
+class _ImageKey(NamedTuple):
+    """An image as one registry user sees it."""
+
+    name: str
+    username: str  # "" without a login
+
+
 class _RunningTrial(NamedTuple):
     started_s: float  # monotonic
     ended: asyncio.Event
@@ -63,19 +75,18 @@ class DirectChecks:
     def __init__(self, registries: RegistryClient) -> None:
         self.routes: RegistryRoutes | None = None
         self._registries = registries
-        # These three are keyed by the image name and the user name of the registry login.
-        # `_agreed` has the `LocalCopy.identity` for which a trial got the same digest as the engine.
-        self._agreed: dict[tuple[str, str], str] = {}
-        self._paused: dict[tuple[str, str], float] = {}  # the monotonic time before which no trial starts
-        self._trials: dict[tuple[str, str], _RunningTrial] = {}
+        self._verified: dict[_ImageKey, str] = {}  # the `LocalCopy.identity` with which the trial succeeded
+        self._next_trial_s: dict[_ImageKey, float] = {}  # the monotonic time before which no trial starts
+        self._running_trials: dict[_ImageKey, _RunningTrial] = {}
 
     async def applies_to(self, name: str, auth: RegistryAuth | None) -> bool:
         """Return whether `is_unchanged` may be able to confirm the tag `name`."""
         key = _key_of(name, auth)
-        if key in self._trials and key not in self._agreed:
-            trial = self._trials[key]
-            await wait_at_most(trial.ended, trial.started_s + _AWAITED_S - time.monotonic())
-        return key in self._agreed
+        if key in self._running_trials and key not in self._verified:
+            trial = self._running_trials[key]
+            wait_until_s = trial.started_s + _AWAITED_S
+            await wait_at_most(trial.ended, wait_until_s - time.monotonic())
+        return key in self._verified
 
     async def is_unchanged(
         self, name: str, auth: RegistryAuth | None, copy: LocalCopy, on_moved: Callable[[], None]
@@ -86,34 +97,34 @@ class DirectChecks:
         applies if this call is cancelled.
         """
         key = _key_of(name, auth)
-        digest = ""  # stays empty if the registry is not asked or does not answer
+        digest = ""  # stays empty if the call is cancelled
         try:
-            if self._shares_route(name) and self._agreed.get(key) == copy.identity:
-                with suppress(RegistryError):
-                    digest = await self._fetch_digest(name, auth)
+            digest = await self._fetch_digest_if_verified(name, auth, copy)
         finally:
             if digest not in copy.digests:
-                self._agreed.pop(key, None)
-        if digest and digest not in copy.digests:
+                self._verified.pop(key, None)
+        if digest in copy.digests:
+            return True
+        if digest:
             on_moved()
-        return digest in copy.digests
+        return False
 
     def wants_trial(self, name: str, auth: RegistryAuth | None) -> bool:
         """Return whether `compare` would ask the registry."""
-        is_paused = time.monotonic() < self._paused.get(_key_of(name, auth), float("-inf"))
-        return not is_paused and self._shares_route(name)
+        is_paused = time.monotonic() < self._next_trial_s.get(_key_of(name, auth), float("-inf"))
+        return not is_paused and self._reaches_same_registry(name)
 
     def compare(self, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
         """Start a trial: ask the registry directly, and compare its digest with `copy`, the engine's latest answer."""
         if self.wants_trial(name, auth):
             # Pause in advance, so that no second trial starts. A successful trial lifts the pause.
-            _put(self._paused, _key_of(name, auth), time.monotonic() + _RETRY_S)
-            start_in_group(self.background, self._try(name, auth, copy))
+            _put_bounded(self._next_trial_s, _key_of(name, auth), time.monotonic() + _RETRY_S)
+            start_in_group(self.background, self._run_trial(name, auth, copy))
 
-    async def _try(self, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
+    async def _run_trial(self, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
         key = _key_of(name, auth)
         ended = asyncio.Event()
-        self._trials[key] = _RunningTrial(started_s=time.monotonic(), ended=ended)
+        self._running_trials[key] = _RunningTrial(started_s=time.monotonic(), ended=ended)
         try:
             async with asyncio.timeout(_TRIAL_S):
                 digest = await self._fetch_digest(name, auth)
@@ -122,11 +133,20 @@ class DirectChecks:
             log.debug("image=%s is checked by the engine: %s", name, reason)
         else:
             if digest in copy.digests:
-                _put(self._agreed, key, copy.identity)
-                self._paused.pop(key, None)
+                _put_bounded(self._verified, key, copy.identity)
+                self._next_trial_s.pop(key, None)
         finally:
-            self._trials.pop(key, None)
+            self._running_trials.pop(key, None)
             ended.set()
+
+    async def _fetch_digest_if_verified(self, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> str:
+        """Return the tag's digest in the registry, or "" if the registry may not be asked or does not answer."""
+        if not self._reaches_same_registry(name) or self._verified.get(_key_of(name, auth)) != copy.identity:
+            return ""
+        try:
+            return await self._fetch_digest(name, auth)
+        except RegistryError:
+            return ""
 
     async def _fetch_digest(self, name: str, auth: RegistryAuth | None) -> str:
         await self._registries.load_certificates()
@@ -134,7 +154,7 @@ class DirectChecks:
         repository = self._registries.destination(reference, auth)
         return await repository.fetch_reported_digest(reference.digest or reference.tag)
 
-    def _shares_route(self, name: str) -> bool:
+    def _reaches_same_registry(self, name: str) -> bool:
         """Return whether the agent is known to reach the registry that the engine would ask."""
         if self.routes is not None:
             # If the agent cannot parse the name or the proxy, it leaves the check to the engine, which may be able to.
@@ -143,11 +163,12 @@ class DirectChecks:
         return False
 
 
-def _key_of(name: str, auth: RegistryAuth | None) -> tuple[str, str]:
-    return name, auth.username if auth else ""
+def _key_of(name: str, auth: RegistryAuth | None) -> _ImageKey:
+    return _ImageKey(name, auth.username if auth else "")
 
 
-def _put(entries: dict[tuple[str, str], T], key: tuple[str, str], value: T) -> None:
+def _put_bounded(entries: dict[_ImageKey, T], key: _ImageKey, value: T) -> None:
+    """Set an entry, and drop the oldest one if there are too many."""
     entries[key] = value
     if len(entries) > _IMAGES_MAX:
         del entries[next(iter(entries))]

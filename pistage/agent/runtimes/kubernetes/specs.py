@@ -4,19 +4,15 @@ A pipeline file controls only images, resource limits, host names and claim moun
 appear in no pod spec, and it cannot set any other field. Only the container of a private engine is privileged.
 
 A pod has up to three layers of settings, and later ones win: Pistage's defaults, the administrator's pod template, and
-the fields that Pistage needs. The template's only container, the "model", is the base of every container.
+the fields that Pistage requires. The template's only container is the base of every container.
 
 Process 1 of each container is `PROGRAM hold`. `PROGRAM` is the step supervisor, a small static program through which
 the agent runs commands. Its `hold` mode, which is unrelated to debugging, enforces the pod's lease: it stops all
 commands at the deadline in the lease file, which the agent keeps extending.
 
-Admission control may assign a pod's `IDS`, which the agent learns from a dry run. In this module, `assigned` has those
-values, and `ids` has the ones that the manifest must set itself.
-
 Volumes are named `KIND-OWNER`. For example, `workspace-all` is shared, `output-s0` belongs to the first service's
 container, and `claim-0` is the first claim that the task mounts. A task's "own" claims are those that the agent creates
-for its run. Their names start with `pistage-`, which the names of external claims may not. A "seeder" is an init
-container that fills a new claim with the files that an image has at the mount path, as Docker does for a new volume.
+for its run. Their names start with `pistage-`, which the names of external claims may not.
 """
 
 from __future__ import annotations
@@ -55,7 +51,8 @@ PROGRAM: Final = "/.pistage-program/supervisor"
 SPOOLS: Final = "/.pistage"  # where a container keeps the output of its commands
 HOME: Final = f"{SPOOLS}/home"
 _PULL_POLICIES: Final[Mapping[PullPolicy | None, str]] = {PullPolicy.ALWAYS: "Always", PullPolicy.NEVER: "Never"}
-#: The name prefix of the init container that fills the volumes of a container.
+#: The name prefix of a "seeder": an init container that fills a container's new claims with the files that its image
+#: has at the mount paths, as Docker does for a new volume.
 SEEDER: Final = "volumes-of-"
 CLAIMS: Final = "persistentvolumeclaims"
 RESTRICTED: Final[Manifest] = {
@@ -64,24 +61,29 @@ RESTRICTED: Final[Manifest] = {
     "capabilities": {"drop": ["ALL"]},
     "seccompProfile": {"type": "RuntimeDefault"},
 }
-_LEASE: Final = "/.pistage-pod"  # the directory of the lease file, which all containers of a pod share
+_LEASE_DIRECTORY: Final = "/.pistage-pod"  # has the lease file, which all containers of a pod share
 #: Replaces these fields of a private engine's container. Every container can write to the lease directory, so the
 #: privileged supervisor must not open the links and devices that it finds there.
-_ENGINE: Final[Manifest] = {
+_ENGINE_FIELDS: Final[Manifest] = {
     "securityContext": {"privileged": True, "runAsUser": 0, "runAsGroup": 0, "runAsNonRoot": False},
-    "command": ["/bin/sh", "-ec", f'mount -o remount,bind,nodev,nosymfollow {_LEASE}; exec "$0" hold', PROGRAM],
+    "command": [
+        "/bin/sh",
+        "-ec",
+        f'mount -o remount,bind,nodev,nosymfollow {_LEASE_DIRECTORY}; exec "$0" hold',
+        PROGRAM,
+    ],
 }
 #: What an operator must change before pods can have a private engine.
 ALLOW_ENGINES: Final = (
     "`build` and `docker: true` need `kubernetes_security: baseline` and a namespace that admits privileged pods, "
     "such as one with the label pod-security.kubernetes.io/enforce=privileged"
 )
-#: The fields of a security context that admission may assign.
+#: The fields of a security context that admission control may assign. The agent learns their values from a dry run.
 IDS: Final = ("runAsUser", "runAsGroup", "fsGroup")
 _NAME_PREFIX: Final = "pistage-"
 _ARCH: Final = "kubernetes.io/arch"
 #: A valid claim name, such as `build-cache`: at most 253 characters, with a letter or digit at both ends.
-_CLAIM: Final = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
+_CLAIM_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
 #: Minimum requests for a task that reserves nothing, so that the Kubernetes scheduler does not treat it as free.
 _CPUS_MILLI_LEAST: Final = 10
 _MEMORY_BYTES_LEAST: Final = 32 * limits.MIB
@@ -171,8 +173,8 @@ def architecture_of(settings: AgentConfig, template: Manifest) -> str:
 
 def pull_policy_in(template: Manifest) -> str | None:
     """Return the `imagePullPolicy` that a template gives to the containers of tasks."""
-    (model,) = template.get("spec", {}).get("containers") or [{}]
-    policy: str | None = model.get("imagePullPolicy")
+    (template_container,) = template.get("spec", {}).get("containers") or [{}]
+    policy: str | None = template_container.get("imagePullPolicy")
     return policy
 
 
@@ -234,7 +236,7 @@ def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
             continue
         if volume.is_external and volume.name.startswith(_NAME_PREFIX):
             raise refused(f"the volume {volume.name} belongs to another run")
-        if volume.is_external and not _CLAIM.fullmatch(volume.name):
+        if volume.is_external and not _CLAIM_NAME.fullmatch(volume.name):
             raise refused(f"{volume.name!r} is not a valid claim name")
         claims[volume.name] = volume.name if volume.is_external else f"{own}-{at}"
     undeclared = mounted - claims.keys()
@@ -288,32 +290,30 @@ def pod_of(
     the ids that admission control fills in, such as `runAsUser`. The manifest omits those ids, unless the task
     specifies a user.
     """
-    ids = _default_ids(settings, assigned or {})
+    default_ids = _default_ids(settings, assigned or {})
     task = assign.task
     claims = claims_of(assign, owner.agent_id)
     architecture = architecture_of(settings, template)
 
-    # The first two layers: Pistage's defaults and the template. Its container and volumes are merged separately.
-    defaults = merged(_DEFAULTS, {"spec": {"nodeSelector": {_ARCH: architecture}}})
-    base = merged(defaults, template)
-    if own_claims(assign, owner.agent_id):
-        base = merged(_for_own_claims(assign, settings, ids), base)
-    spec = dict(base["spec"])
-    (model,) = spec.pop("containers", None) or [{}]
-    template_volumes = {one["name"]: one for one in spec.pop("volumes", ())}
+    base = _base_pod(assign, settings, template, architecture, default_ids=default_ids, agent_id=owner.agent_id)
+    # The template's container and volumes are not merged like its other fields, so take them out.
+    base_spec = dict(base["spec"])
+    (template_container,) = base_spec.pop("containers", None) or [{}]
+    template_volumes = {one["name"]: one for one in base_spec.pop("volumes", ())}
 
-    # The third layer, `ours`: the task's containers and their volumes.
     containers = containers_of(task, settings)
     # The Nth entry of `claims` becomes the pod's volume `claim-N`.
     volume_names = list(claims.keys())
     claim_names = list(claims.values())
     mounts = {one.name: list(_mounts(one, task, volume_names)) for one in containers}
-    mounted_names = {mount["name"] for of_container in mounts.values() for mount in of_container}
-    volumes = _volumes(mounted_names, template_volumes, containers)
-    volumes += _claim_volumes(claim_names)
-    volumes.append(_supervisor_volume(owner.program, architecture))
-    resources = _resources(containers, task.resources, model.get("resources") or {}, settings)
-    ours: Manifest = {
+    mounted_names = {mount["name"] for container_mounts in mounts.values() for mount in container_mounts}
+    volumes = [
+        *_volumes(mounted_names, template_volumes, containers),
+        *_claim_volumes(claim_names),
+        _supervisor_volume(owner.program, architecture),
+    ]
+    resources = _resources(containers, task.resources, template_container.get("resources") or {}, settings)
+    required: Manifest = {
         # If the kernel kills a whole container, it must restart so that the agent can read its commands' output files.
         # The policy `Never` would prevent that.
         "restartPolicy": "OnFailure",
@@ -323,12 +323,31 @@ def pod_of(
         "hostAliases": _host_aliases(task),
         "volumes": volumes,
         "containers": [
-            _container_manifest(one, settings, model, ids, mounts=mounts[one.name], resources=resources[one.name])
+            _container_manifest(
+                one, settings, template_container, default_ids, mounts=mounts[one.name], resources=resources[one.name]
+            )
             for one in containers
         ],
     }
-    ours |= _seeders(task, ours["containers"], claim_names, assigned or {})
-    return {"metadata": merged(base["metadata"], _pod_metadata(assign, owner)), "spec": merged(spec, ours)}
+    required |= _seeders(task, required["containers"], claim_names, assigned or {})
+    return {"metadata": merged(base["metadata"], _pod_metadata(assign, owner)), "spec": merged(base_spec, required)}
+
+
+def _base_pod(
+    assign: Assign,
+    settings: AgentConfig,
+    template: Manifest,
+    architecture: str,
+    *,
+    default_ids: Mapping[str, int],
+    agent_id: str,
+) -> Manifest:
+    """Return the first two layers of a pod: Pistage's defaults, overridden by the administrator's template."""
+    defaults = merged(_DEFAULTS, {"spec": {"nodeSelector": {_ARCH: architecture}}})
+    base: Manifest = merged(defaults, template)
+    if own_claims(assign, agent_id):
+        base = merged(_own_claim_settings(assign, settings, default_ids), base)
+    return base
 
 
 def _step_containers(task: Task, *, may_use_root: bool) -> list[PodContainer]:
@@ -395,20 +414,20 @@ def _claim_volumes(claims: Iterable[str]) -> list[Manifest]:
 def _container_manifest(
     container: PodContainer,
     settings: AgentConfig,
-    model: Manifest,
-    ids: Mapping[str, int],
+    template_container: Manifest,
+    default_ids: Mapping[str, int],
     *,
     mounts: list[Manifest],
     resources: Manifest,
 ) -> Manifest:
-    base = _base_manifest(container, settings, model)
-    ours = _required_fields(container, settings, ids) | {"volumeMounts": mounts}
-    manifest: Manifest = merged(base, ours) | {"resources": resources}
-    return manifest | _ENGINE if container.name == ENGINE else manifest
+    base = _base_container(container, settings, template_container)
+    required = _required_fields(container, settings, default_ids) | {"volumeMounts": mounts}
+    manifest: Manifest = merged(base, required) | {"resources": resources}
+    return manifest | _ENGINE_FIELDS if container.name == ENGINE else manifest
 
 
 def _seeders(
-    task: Task, containers: Sequence[Manifest], claims: Sequence[str], assigned: Mapping[str, int]
+    task: Task, containers: Sequence[Manifest], claims: Sequence[str], admission_ids: Mapping[str, int]
 ) -> Manifest:
     """Return the pod's `initContainers` field, which fills the run's new volumes from the images, or `{}` if none."""
     own_volumes = {f"claim-{at}" for at, claim in enumerate(claims) if claim.startswith(_NAME_PREFIX)}
@@ -417,7 +436,7 @@ def _seeders(
     services_first = sorted(containers, key=lambda one: one["name"] in step_containers)
     seeders = (_seeder(one, own_volumes) for one in services_first)
     found = [seeder for seeder in seeders if seeder]
-    user = assigned.get("runAsUser")
+    user = admission_ids.get("runAsUser")
     if user:  # an admission policy may overlook init containers
         found = [merged({"securityContext": {"runAsUser": user}}, one) for one in found]
     return {"initContainers": found} if found else {}
@@ -436,37 +455,38 @@ def _seeder(container: Manifest, own_volumes: set[str]) -> Manifest | None:
     targets = [(one["name"], one["mountPath"].replace("$", "$$")) for one in mounted]
     if not targets or container["name"] == ENGINE:
         return None
-    mounts = [one for one in container["volumeMounts"] if one["name"] == "pistage-program"]
-    shared = ("image", "imagePullPolicy", "resources", "securityContext", "terminationMessagePolicy")
+    supervisor_mounts = [one for one in container["volumeMounts"] if one["name"] == "pistage-program"]
+    copied_fields = ("image", "imagePullPolicy", "resources", "securityContext", "terminationMessagePolicy")
     # The seeder mounts each volume below `SEEDED` instead of at its own path, where it would hide the image's files.
     command = [PROGRAM, "seed"]
     for name, path in targets:
         command += [path, f"{SEEDED}/{name}"]
     seeded_volumes = dict.fromkeys(name for name, _ in targets)  # each once, even if it is mounted at several paths
-    return {key: container[key] for key in shared} | {
+    seeded_mounts = [{"name": name, "mountPath": f"{SEEDED}/{name}"} for name in seeded_volumes]
+    return {key: container[key] for key in copied_fields} | {
         "name": SEEDER + container["name"],
         "command": command,
-        "volumeMounts": mounts + [{"name": name, "mountPath": f"{SEEDED}/{name}"} for name in seeded_volumes],
+        "volumeMounts": supervisor_mounts + seeded_mounts,
     }
 
 
-def _default_ids(settings: AgentConfig, assigned: Mapping[str, int]) -> dict[str, int]:
+def _default_ids(settings: AgentConfig, admission_ids: Mapping[str, int]) -> dict[str, int]:
     """Return the ids that the manifest sets itself, which exclude those that admission control assigns.
 
     All default to `kubernetes_user`. If admission assigns the user, only `fsGroup` is set, to that user's id.
     """
-    user = assigned.get("runAsUser")
+    user = admission_ids.get("runAsUser")
     ids = {"fsGroup": user} if user else dict.fromkeys(IDS, settings.kubernetes_user)
-    return {name: one for name, one in ids.items() if name not in assigned}
+    return {name: one for name, one in ids.items() if name not in admission_ids}
 
 
-def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int]) -> Manifest:
+def _own_claim_settings(assign: Assign, settings: AgentConfig, default_ids: Mapping[str, int]) -> Manifest:
     """Return the extra pod settings for a task that mounts volumes that were created for its run.
 
     The settings make a new volume writable by every user. They also schedule pods that share a ReadWriteOnce volume on
     the same node.
     """
-    group = {"fsGroup": ids["fsGroup"]} if "fsGroup" in ids else {}
+    group = {"fsGroup": default_ids["fsGroup"]} if "fsGroup" in default_ids else {}
     spec: Manifest = {"securityContext": {**group, "fsGroupChangePolicy": "OnRootMismatch"}}
     if settings.kubernetes_volume_access != "ReadWriteOnce":
         return {"spec": spec}
@@ -476,11 +496,8 @@ def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int
     return {"metadata": {"labels": labels}, "spec": spec}
 
 
-def _base_manifest(container: PodContainer, settings: AgentConfig, model: Manifest) -> Manifest:
-    """Return the base manifest for a container: Pistage's defaults plus the administrator's overrides.
-
-    `model` holds the overrides, as a container entry from the administrator's pod template.
-    """
+def _base_container(container: PodContainer, settings: AgentConfig, template_container: Manifest) -> Manifest:
+    """Return the base manifest for a container: Pistage's defaults plus the administrator's overrides."""
     # Only root could change the workspace's owner, and Git rejects a repository that another user owns.
     env = {"GIT_CONFIG_PARAMETERS": f"'safe.directory={WORKSPACE}'"} if container.context else {}
     if settings.kubernetes_security == "restricted" and container.user is None:
@@ -492,21 +509,21 @@ def _base_manifest(container: PodContainer, settings: AgentConfig, model: Manife
         "env": [{"name": name, "value": value} for name, value in env.items()],
         "securityContext": {"seccompProfile": RESTRICTED["seccompProfile"]},
     }
-    found: Manifest = merged(defaults, model)
+    manifest: Manifest = merged(defaults, template_container)
     # If the administrator's template sets `Always` or `Never`, a pipeline cannot override it.
-    if found.get("imagePullPolicy") not in {"Always", "Never"}:
-        found["imagePullPolicy"] = _PULL_POLICIES.get(container.asked.pull, "IfNotPresent")
-    return found
+    if manifest.get("imagePullPolicy") not in {"Always", "Never"}:
+        manifest["imagePullPolicy"] = _PULL_POLICIES.get(container.asked.pull, "IfNotPresent")
+    return manifest
 
 
-def _required_fields(container: PodContainer, settings: AgentConfig, ids: Mapping[str, int]) -> Manifest:
+def _required_fields(container: PodContainer, settings: AgentConfig, default_ids: Mapping[str, int]) -> Manifest:
     """Return the container fields that override the template: name, image, command and security context."""
     security: Manifest = {"runAsUser": 0, "runAsGroup": 0} if container.switches else {}
     if settings.kubernetes_security == "restricted":
         requested_ids = numbers_of(container.user or "")
-        default_ids = (ids.get("runAsUser"), ids.get("runAsGroup"))
-        user, group = requested_ids or default_ids
-        # `_base_manifest` sets the seccomp profile, so that the template can override it.
+        fallback_ids = (default_ids.get("runAsUser"), default_ids.get("runAsGroup"))
+        user, group = requested_ids or fallback_ids
+        # `_base_container` sets the seccomp profile, so that the template can override it.
         security = {key: value for key, value in RESTRICTED.items() if key != "seccompProfile"}
         if user is not None:
             security["runAsUser"] = user
@@ -515,54 +532,59 @@ def _required_fields(container: PodContainer, settings: AgentConfig, ids: Mappin
     return {"name": container.name, "image": container.image, "command": [PROGRAM, "hold"], "securityContext": security}
 
 
-def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iterator[Manifest]:
+def _mounts(container: PodContainer, task: Task, volume_names: Sequence[str]) -> Iterator[Manifest]:
     """Yield a container's volume mounts.
 
     The containers of a pod share only the lease file, the volumes that the task requests and a private engine's socket.
-    Nothing else is shared, because an action may have to be isolated from the pipeline that calls it. `claimed` has
-    the pipeline's names of the task's volumes, in the order of their claims.
+    Nothing else is shared, because an action may have to be isolated from the pipeline that calls it.
+    `volume_names` has the pipeline's names of the task's volumes, in the order of their claims.
     """
-    own = container.name
+    name = container.name
     yield {"name": "pistage-program", "mountPath": PROGRAM.rpartition("/")[0], "readOnly": True}
-    yield {"name": "pistage-lease", "mountPath": _LEASE}
-    yield {"name": f"output-{own}", "mountPath": SPOOLS}
-    yield {"name": f"shm-{own}", "mountPath": SECRETS}  # /dev/shm, which also holds the secret files
-    yield {"name": f"files-{own}", "mountPath": programs.ROOT}  # /pistage
+    yield {"name": "pistage-lease", "mountPath": _LEASE_DIRECTORY}
+    yield {"name": f"output-{name}", "mountPath": SPOOLS}
+    yield {"name": f"shm-{name}", "mountPath": SECRETS}  # /dev/shm, which also holds the secret files
+    yield {"name": f"files-{name}", "mountPath": programs.ROOT}  # /pistage
     if container.context is not None:  # it runs steps, so it gets a workspace unless it mounts a volume there
         if all(mount.target != WORKSPACE for mount in container.context.mounts):
-            yield {"name": "workspace-all" if task.shares_workspace else f"workspace-{own}", "mountPath": WORKSPACE}
+            yield {"name": "workspace-all" if task.shares_workspace else f"workspace-{name}", "mountPath": WORKSPACE}
     elif workspace_target(task, container.asked):  # a service that may read the shared workspace
         yield {"name": "workspace-all", "mountPath": SERVICE_WORKSPACE, "readOnly": True}
-    if own == ENGINE:
+    if name == ENGINE:
         yield {"name": "dockerdata-engine", "mountPath": DATA}  # /var/lib/docker
-    if own == ENGINE or (container.context is not None and reaches_engine(task, container.context)):
-        yield {"name": "files-socket", "mountPath": SHARED, "readOnly": own != ENGINE}  # the engine's socket and client
+    if name == ENGINE or (container.context is not None and reaches_engine(task, container.context)):
+        # The engine's socket and client.
+        yield {"name": "files-socket", "mountPath": SHARED, "readOnly": name != ENGINE}
     for mount in container.asked.mounts:
         yield {
-            "name": f"claim-{claimed.index(mount.source)}",
+            "name": f"claim-{volume_names.index(mount.source)}",
             "mountPath": mount.target,
             "readOnly": mount.is_read_only,
         }
 
 
-def _volumes(mounted: set[str], sources: dict[str, Manifest], containers: Sequence[PodContainer]) -> list[Manifest]:
+def _volumes(
+    mounted_names: set[str], template_volumes: dict[str, Manifest], containers: Sequence[PodContainer]
+) -> list[Manifest]:
     """Return the `volumes` list for the manifest of an attempt's pod.
 
-    `sources` holds the volumes from the administrator's pod template, by name. Pistage's own volumes are `emptyDir` by
-    default. A template volume named `workspace`, `output`, `shm` or `dockerdata` replaces that default for all volumes
-    of the same kind.
+    Pistage's own volumes are `emptyDir` by default. A template volume named `workspace`, `output`, `shm` or
+    `dockerdata` replaces that default for all volumes of the same kind. The template's other volumes are kept.
     """
-    kinds: dict[str, Manifest] = {kind: {"emptyDir": {}} for kind in ("workspace", "output", "files", "dockerdata")}
-    kinds["shm"] = {"emptyDir": {"medium": "Memory", "sizeLimit": "64Mi"}}
-    volumes = [source for name, source in sources.items() if name not in kinds]
+    default_by_kind: dict[str, Manifest] = {
+        kind: {"emptyDir": {}} for kind in ("workspace", "output", "files", "dockerdata")
+    }
+    default_by_kind["shm"] = {"emptyDir": {"medium": "Memory", "sizeLimit": "64Mi"}}
+    volumes = [source for name, source in template_volumes.items() if name not in default_by_kind]
     volumes.append({"name": "pistage-lease", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}})
-    sizes = {f"shm-{one.name}": one.asked.shm_bytes for one in containers}  # set only if the pipeline has `shm_size`
-    for name in sorted(mounted):
+    shm_sizes = {f"shm-{one.name}": one.asked.shm_bytes for one in containers}  # from the key `shm_size`, if set
+    # The lease is already added, and the caller adds the claims and the supervisor. Neither branch matches those.
+    for name in sorted(mounted_names):
         kind = name.partition("-")[0]
-        if sizes.get(name):
-            volumes.append({"name": name, "emptyDir": {"medium": "Memory", "sizeLimit": str(sizes[name])}})
-        elif kind in kinds:  # skips the lease, added above, and the claims and the supervisor, which the caller adds
-            volumes.append(sources.get(kind, kinds[kind]) | {"name": name})
+        if shm_sizes.get(name):
+            volumes.append({"name": name, "emptyDir": {"medium": "Memory", "sizeLimit": str(shm_sizes[name])}})
+        elif kind in default_by_kind:
+            volumes.append(template_volumes.get(kind, default_by_kind[kind]) | {"name": name})
     return volumes
 
 
@@ -574,42 +596,42 @@ def _supervisor_volume(config_map: str, architecture: str) -> Manifest:
 
 
 def _resources(
-    containers: Sequence[PodContainer], reserved: Resources, of_template: Manifest, settings: AgentConfig
+    containers: Sequence[PodContainer], reserved: Resources, template_resources: Manifest, settings: AgentConfig
 ) -> dict[str, Manifest]:
     """Return the resource requests and limits of each container, by name.
 
     Each container has its own limits. Kubernetes sums requests, so the task's reservation is divided among the
     containers. Every container gets a request, because a quota rejects containers without one. A template's requests
-    are minimums, and its limits are defaults. `of_template` is the `resources` field of the template's container.
+    are minimums, and its limits are defaults.
     """
-    left = {
+    unassigned = {
         "cpu": Fraction(reserved.cpus_milli or _CPUS_MILLI_LEAST, 1000),
         "memory": Fraction(reserved.memory_bytes or _MEMORY_BYTES_LEAST),
     }
-    found = {}
+    resources_by_container = {}
     # Assign requests to the containers that have limits first. A LimitRange gives the others a small default limit, and
     # would reject a request above it.
     for container in sorted(containers, key=_limited_first):
-        bounds = _limits_of(container, of_template, settings)
-        requests = dict(of_template.get("requests") or {})
-        for name, rest in left.items():
+        container_limits = _limits_of(container, template_resources, settings)
+        requests = dict(template_resources.get("requests") or {})
+        for name, rest in unassigned.items():
             # Request all that is left of the reservation, but at least the template's request and at most the limit.
             share = max(rest, parse_quantity(requests.get(name)) or Fraction(0))
-            share = min(share, parse_quantity(bounds.get(name)) or share)
-            left[name] = max(Fraction(0), rest - share)
+            share = min(share, parse_quantity(container_limits.get(name)) or share)
+            unassigned[name] = max(Fraction(0), rest - share)
             requests[name] = f"{math.floor(share * 1000)}m" if name == "cpu" else str(math.floor(share))
-        found[container.name] = of_template | {"requests": requests, "limits": bounds}
-    return found
+        resources_by_container[container.name] = template_resources | {"requests": requests, "limits": container_limits}
+    return resources_by_container
 
 
-def _limits_of(container: PodContainer, of_template: Manifest, settings: AgentConfig) -> Manifest:
+def _limits_of(container: PodContainer, template_resources: Manifest, settings: AgentConfig) -> Manifest:
     """Return a container's resource limits: those that the pipeline sets, and otherwise those of the template."""
-    own = container.asked.resources
-    asked = {"cpu": f"{own.cpus_milli}m" if own.cpus_milli else None, "memory": own.memory_bytes}
-    asked[settings.kubernetes_gpu_resource] = own.gpus
-    bounds: Manifest = dict(of_template.get("limits") or {})
-    bounds |= {name: str(amount) for name, amount in asked.items() if amount}
-    return bounds
+    resources = container.asked.resources
+    asked = {"cpu": f"{resources.cpus_milli}m" if resources.cpus_milli else None, "memory": resources.memory_bytes}
+    asked[settings.kubernetes_gpu_resource] = resources.gpus
+    container_limits: Manifest = dict(template_resources.get("limits") or {})
+    container_limits |= {name: str(amount) for name, amount in asked.items() if amount}
+    return container_limits
 
 
 def _limited_first(container: PodContainer) -> tuple[bool, bool]:

@@ -298,9 +298,8 @@ class _TaskPlanner(Frozen, kw_only=False):
 
     def _read_matrix(self, node: MapNode, readable: RuntimeNames | None) -> tuple[Matrix | None, tuple[LateValue, ...]]:
         """Return a task's matrix, and the runtime expressions that compute its lists."""
-        without_matrix = (
-            replace(readable, matrix=frozenset()) if readable else None
-        )  # a matrix cannot read its own values
+        # A matrix cannot read its own values.
+        without_matrix = replace(readable, matrix=frozenset()) if readable else None
         scope = replace(self.run_parameters, late=without_matrix)
         matrix, lists = MatrixReader(self.report, self.renderer, scope).read(node.get("matrix"))
         at_once = count_field(self.report, node.get("maxParallel"), "maxParallel", most=limits.LEGS_MAX, least=1)

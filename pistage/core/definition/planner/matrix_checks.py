@@ -1,16 +1,15 @@
-"""Checks of a task's matrix during planning.
+"""Checks during planning that a run's matrices will not have too many jobs ("legs"), or jobs with invalid values.
 
-Matrix jobs are created only when their task is ready to start, so these checks cover only what is known in advance.
-In identifiers, a "leg" is a matrix job, and a "late" value is a runtime expression.
+Matrix jobs are created only when their task is ready to start, so these checks cover only what is known in advance. A
+list that a runtime expression (`task.late`) computes counts as one value.
 
-`report.slip` reports an error in a newly submitted file, but only a warning in a stored file or a called action. Its
-`effect` is a suffix for the warning's message, by default "; it is ignored".
+Counting the jobs exactly means visiting every combination of values. The checks therefore start from a cheap upper
+bound, and stop once they have visited too many combinations. The run itself reports whatever they miss.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import accumulate
 from math import prod
 from typing import NamedTuple
 
@@ -35,70 +34,86 @@ def check_legs(
     With `tries_values`, also try each matrix job's values in the task's templates, and warn if any would fail.
     """
     matrices = _countable_matrices(tasks)
-    # An upper bound on a matrix's jobs is cheap to compute, whereas an exact count has to visit every combination.
-    # The sum of the bounds therefore also measures how much work the exact counts below take.
-    bounds = [_legs_at_most(one.matrix, one.late_lists) for one in matrices]
-    surely_fits = max(bounds, default=0) <= limits.LEGS_MAX and len(tasks) + sum(bounds) <= limits.RUN_TASKS_MAX
-    if surely_fits and not tries_values:
+    if not tries_values and _surely_fit(matrices, len(tasks)):
         return
-    total = len(tasks)
-    for countable, cost_so_far in zip(matrices, accumulate(bounds), strict=True):
-        task = countable.task
+    task_count = len(tasks)
+    visited_combinations = 0
+    for task, matrix, placeholder_lists, jobs_max in matrices:
         at = places.get(task.name, SourcePosition())
-        name = shortened(task.name, 40)
-        _jobs, count = legs_of(countable.matrix, countable.late_lists)
-        is_too_large = count > limits.LEGS_MAX
-        adds_to_total = not is_too_large and _runs_in_any_case(task)
-        if adds_to_total:
-            total += count
-        if is_too_large:
-            message = f"the matrix of '{name}' has {count} jobs; the limit is {limits.LEGS_MAX}"
-            report.slip(at, "matrix-too-large", message, "let each matrix job handle several values", effect="")
-        elif adds_to_total and total > limits.RUN_TASKS_MAX:
-            message = f"with the {count} matrix jobs of '{name}' the run has more than {limits.RUN_TASKS_MAX} tasks"
-            report.slip(at, "matrix-too-large", message, "split the work into several runs", effect="")
-            return
-        elif tries_values and cost_so_far <= _TRIED_COMBINATIONS_MAX:
-            _try_values(task, at, report)
-        if cost_so_far > COMBINATIONS_MAX:  # counting would take too long; the run reports the rest
+        _jobs, job_count = legs_of(matrix, placeholder_lists)
+        visited_combinations += jobs_max
+        if job_count > limits.LEGS_MAX:
+            _report_large_matrix(task, job_count, at, report)
+        else:
+            if _runs_in_any_case(task):
+                task_count += job_count
+                if task_count > limits.RUN_TASKS_MAX:
+                    _report_large_run(task, job_count, at, report)
+                    return
+            if tries_values and visited_combinations <= _TRIED_COMBINATIONS_MAX:
+                _try_values(task, at, report)
+        if visited_combinations > COMBINATIONS_MAX:
             return
 
 
 class _CountableMatrix(NamedTuple):
+    """A matrix whose jobs can be counted before the run."""
+
     task: Task
     matrix: Matrix
-    late_lists: dict[str, list[str]]  # see `_late_lists`
+    placeholder_lists: dict[str, list[str]]  # a list of one value for each list that is known only during the run
+    jobs_max: int  # an upper bound on the count, which ignores `exclude`
 
 
 def _countable_matrices(tasks: Sequence[Task]) -> list[_CountableMatrix]:
-    """Return the matrices whose jobs can be counted before the run, except those of skipped tasks."""
     matrices = []
     for task in tasks:
-        if task.skip_reason is None and task.matrix:
-            late_lists = _late_lists(task)
-            if late_lists is not None:
-                matrices.append(_CountableMatrix(task, task.matrix, late_lists))
+        if task.skip_reason is not None or not task.matrix:
+            continue
+        placeholder_lists = _placeholder_lists(task, task.matrix)
+        if placeholder_lists is not None:
+            jobs_max = _jobs_at_most(task.matrix, placeholder_lists)
+            matrices.append(_CountableMatrix(task, task.matrix, placeholder_lists, jobs_max))
     return matrices
 
 
-def _late_lists(task: Task) -> dict[str, list[str]] | None:
-    """Return one-item dummy lists in place of the matrix lists that are known only during the run.
+def _placeholder_lists(task: Task, matrix: Matrix) -> dict[str, list[str]] | None:
+    """Return a list of one value for each list of the matrix that is known only during the run.
 
-    With these, the planner can compute a lower bound on the number of matrix jobs. Return None if no bound can be
-    computed, because `exclude` could remove an unknown number of jobs.
+    Return None if the jobs cannot be counted, because `exclude` could remove an unknown number of them.
     """
-    assert task.matrix is not None, "only a matrix has lists"
-    names = {one.name for one in task.late if one.kind is LateKind.MATRIX}
-    excluded = [value for row in loads(task.matrix.exclude) for value in row.values()]
-    if (names and excluded) or "" in excluded:  # "" marks a parameter that is unknown in lint
+    runtime_lists = {expression.name for expression in task.late if expression.kind is LateKind.MATRIX}
+    excluded_values = [value for row in loads(matrix.exclude) for value in row.values()]
+    if runtime_lists and excluded_values:
         return None
-    return {name: [""] for name, _ in task.matrix.lists if name in names}
+    if "" in excluded_values:  # "" marks a parameter that is unknown in lint
+        return None
+    return {name: [""] for name, _ in matrix.lists if name in runtime_lists}
 
 
-def _legs_at_most(matrix: Matrix, late: Mapping[str, Sequence[str]]) -> int:
-    lengths = (len(late.get(name) or loads(text)) for name, text in matrix.lists)  # a plan stores each list as JSON
+def _jobs_at_most(matrix: Matrix, placeholder_lists: Mapping[str, Sequence[str]]) -> int:
+    lengths = (len(placeholder_lists.get(name) or loads(list_json)) for name, list_json in matrix.lists)
     combinations = prod(lengths) + len(loads(matrix.include))
     return combinations * (matrix.split_jobs or 1)
+
+
+def _surely_fit(matrices: Sequence[_CountableMatrix], task_count: int) -> bool:
+    """Return whether even the upper bounds are within the limits for one matrix and for the run."""
+    bounds = [matrix.jobs_max for matrix in matrices]
+    return max(bounds, default=0) <= limits.LEGS_MAX and task_count + sum(bounds) <= limits.RUN_TASKS_MAX
+
+
+def _report_large_matrix(task: Task, job_count: int, at: SourcePosition, report: DocumentReport) -> None:
+    message = f"the matrix of '{shortened(task.name, 40)}' has {job_count} jobs; the limit is {limits.LEGS_MAX}"
+    # A "slip" is an error in a newly submitted file, but only a warning in a stored file or a called action. The empty
+    # `effect` keeps the warning from ending with "; it is ignored".
+    report.slip(at, "matrix-too-large", message, "let each matrix job handle several values", effect="")
+
+
+def _report_large_run(task: Task, job_count: int, at: SourcePosition, report: DocumentReport) -> None:
+    name = shortened(task.name, 40)
+    message = f"with the {job_count} matrix jobs of '{name}' the run has more than {limits.RUN_TASKS_MAX} tasks"
+    report.slip(at, "matrix-too-large", message, "split the work into several runs", effect="")
 
 
 def _runs_in_any_case(task: Task) -> bool:

@@ -5,10 +5,13 @@ A remote run executes a user's uploaded working tree, and is untrusted. It may n
 run still apply to what remains.
 
 Each skip has a "cause", a `Withheld` value that names the task and what it would have needed, such as a secret. The
-cause `is_whole` unless only some of the task's steps or matrix jobs are skipped.
+skips are found in three passes over the plan:
 
-The `variants` of a task are its matrix jobs, if they were planned one by one. Its `Demand` is what it requires of an
-agent, such as labels.
+1. Tasks and steps that do something forbidden.
+2. Tasks that no agent accepts from an untrusted run.
+3. Tasks that depend on a task that is skipped by now.
+
+If the jobs of a matrix were planned one by one (`task.variants`), the first two passes decide for each job.
 """
 
 from __future__ import annotations
@@ -50,10 +53,14 @@ def for_remote_run(planned: PlanningResult, secrets: Container[str], agents: Seq
     withheld = skipper.withheld_in(plan)
     # A fingerprint records a task's definition and `paths`, so that a later run can skip the task. A remote run offers
     # none to later runs. It keeps only those that explain its own skips: `relies_on` is set if a task passed earlier.
-    kept = tuple(one for one in plan.fingerprints if one.relies_on)
-    tasks = with_needs_past_skipped(plan.tasks)  # if C needs B, B needs A, and B is skipped, C must still wait for A
-    plan = replace(plan, tasks=tasks, withheld=withheld, fingerprints=kept)
-    plan = replace(plan, notify=())  # a remote run sends no notifications
+    fingerprints = tuple(fingerprint for fingerprint in plan.fingerprints if fingerprint.relies_on)
+    plan = replace(
+        plan,
+        tasks=with_needs_past_skipped(plan.tasks),  # if C needs B, B needs A, and B is skipped, C must still wait for A
+        withheld=withheld,
+        fingerprints=fingerprints,
+        notify=(),  # a remote run sends no notifications
+    )
     refuse_skipped_choices(plan)  # the choices are the tasks that `--only` selects
     return replace(
         planned,
@@ -70,40 +77,34 @@ class _Skipper:
         self._agents = agents
         self._causes: dict[Withheld, None] = {}  # used as an ordered set
 
-    def withheld_in(self, plan: Plan) -> tuple[Withheld, ...]:
-        """Return the causes in the order of the plan's tasks."""
-        places = {task.name: place for place, task in enumerate(plan.tasks)}
-        skipped = {task.name for task in plan.tasks if _is_skipped(task)}
-        causes = sorted(self._causes, key=lambda one: places[one.task])
-        return tuple(replace(one, is_whole=one.task in skipped) for one in causes)
-
     def without_forbidden(self, task: Task) -> Task:
         """Skip a task that deploys or waits for other runs, and the steps that publish or lack a secret."""
         if task.skip_reason is not None:
             return task
         if task.deploys is not None:
-            return self._skipped(task, WithheldNeed.DEPLOYMENT, task.deploys)
+            return self._skip(task, WithheldNeed.DEPLOYMENT, task.deploys)
         if task.wait is not None and task.wait.runs:
-            return self._skipped(task, WithheldNeed.WAIT)
+            return self._skip(task, WithheldNeed.WAIT)
         task = with_known_logins(task, self._secrets)  # removes the logins of builds whose password is unavailable
         return self._without_forbidden_steps(task)
 
     def _without_forbidden_steps(self, task: Task) -> Task:
-        live = [step for step in task.steps() if step.skip_reason is None]
-        cause_of = {step.id: self._cause_for(step, task) for step in live}
-        causes = {step_id: cause for step_id, cause in cause_of.items() if cause}
-        if not causes:
+        steps = [step for step in task.steps() if step.skip_reason is None]
+        cause_by_step = {step.id: cause for step in steps if (cause := self._cause_for(step, task))}
+        if not cause_by_step:
             return task
-        self._causes |= dict.fromkeys(causes.values())
+        for cause in cause_by_step.values():
+            self._record(cause)
 
-        def narrowed(step: Step) -> Step:
-            return replace(step, skip_reason=causes[step.id].sentence) if step.id in causes else step
+        def skip_if_forbidden(step: Step) -> Step:
+            return replace(step, skip_reason=cause_by_step[step.id].sentence) if step.id in cause_by_step else step
 
-        task = replace(task, body=with_steps(task.body, narrowed))
-        if len(causes) < len(live):
+        task = replace(task, body=with_steps(task.body, skip_if_forbidden))
+        has_steps_left = len(cause_by_step) < len(steps)
+        if has_steps_left:
             return task
-        first = next(iter(causes.values()))  # no step is left, so skip the whole task for the first step's cause
-        return self._skipped(task, first.need, first.name)
+        first_cause = next(iter(cause_by_step.values()))
+        return self._skip(task, first_cause.need, first_cause.name)
 
     def _cause_for(self, step: Step, task: Task) -> Withheld | None:
         # `as_build` describes a `publish` step as a build that pushes the same tags with the same logins.
@@ -124,22 +125,22 @@ class _Skipper:
         """
         tasks = []
         for task, demand_json in zip(plan.tasks, demands_of(plan), strict=True):
-            demand = from_json(demand_json)
+            demand = from_json(demand_json)  # what the task requires of an agent, such as labels
             if task.variants and task.skip_reason is None:
                 jobs = [
-                    self._unless_accepted(job, demand_of_variant(job, constraints=(), of_matrix=demand))
+                    self._skip_unless_accepted(job, demand_of_variant(job, constraints=(), of_matrix=demand))
                     for job in task.variants
                 ]
                 tasks.append(replace(task, variants=tuple(jobs)))
             else:
-                tasks.append(self._unless_accepted(task, demand))
+                tasks.append(self._skip_unless_accepted(task, demand))
         return replace(plan, tasks=tuple(tasks))
 
-    def _unless_accepted(self, task: Task, demand: Demand) -> Task:
+    def _skip_unless_accepted(self, task: Task, demand: Demand) -> Task:
         if task.skip_reason is not None or not task.contexts:  # a task without contexts runs no steps on an agent
             return task
         is_refused = self._has_agent_for(demand) and not self._has_agent_for(replace(demand, is_untrusted=True))
-        return self._skipped(task, WithheldNeed.AGENT) if is_refused else task
+        return self._skip(task, WithheldNeed.AGENT) if is_refused else task
 
     def _has_agent_for(self, demand: Demand) -> bool:
         for agent in self._agents:
@@ -151,28 +152,48 @@ class _Skipper:
     def without_dependents(self, plan: Plan, flow: DataFlow) -> Plan:
         """Skip the tasks after a skipped deployment or wait, and those that use the data of any task skipped here."""
         tasks = {task.name: task for task in plan.tasks}
-        needs = {task.name: task.needs for task in plan.tasks}
-        blockers = [one.task for one in self._causes if one.need in _BLOCKING_NEEDS]
-        # Maps each task that comes after a blocker to that blocker. `tests_of` finds the direct and indirect dependents
-        # of a blocker, up to the next blocker. In staging -> smoke -> production -> announce, `smoke` maps to
-        # `staging`, and `announce` to `production`.
-        after = {later: blocker for blocker in blockers for later in tests_of(blocker, needs, blockers, plan.callers)}
-        skipped = {one.task for one in self._causes if _is_skipped(tasks[one.task])}
+        blocker_of = self._blockers_by_later_task(plan)
+        skipped = {cause.task for cause in self._causes if _is_skipped(tasks[cause.task])}
         # Each newly skipped task can have dependents of its own, so repeat until none is found.
-        while found := dict(_dependents(flow, after, skipped)):
-            skipped |= found.keys()
-            tasks |= {name: self._skipped(tasks[name], WithheldNeed.TASK, source) for name, source in found.items()}
+        while dependency_of := _dependents_to_skip(flow, blocker_of, skipped):
+            for name, dependency in dependency_of.items():
+                tasks[name] = self._skip(tasks[name], WithheldNeed.TASK, dependency)
+                skipped.add(name)
         return replace(plan, tasks=tuple(tasks.values()))
+
+    def _blockers_by_later_task(self, plan: Plan) -> dict[str, str]:
+        """Map each task that comes after a skipped deployment or wait, a "blocker", to the nearest such blocker.
+
+        In staging -> smoke -> production -> announce, `smoke` maps to `staging`, and `announce` to `production`.
+        """
+        needs = {task.name: task.needs for task in plan.tasks}
+        blockers = [cause.task for cause in self._causes if cause.need in _BLOCKING_NEEDS]
+        blocker_of = {}
+        for blocker in blockers:
+            for later_task in tests_of(blocker, needs, blockers, plan.callers):  # its dependents, up to the next one
+                blocker_of[later_task] = blocker
+        return blocker_of
 
     def note_pushes(self, plan: Plan) -> None:
         """List the builds that would push. They still run, and the agent omits the push."""
         for task in plan.tasks:
             if task.skip_reason is None and any(map(_pushes_a_build, task.variants or [task])):
-                self._causes[Withheld(task=task.name, need=WithheldNeed.PUBLISH)] = None
+                self._record(Withheld(task=task.name, need=WithheldNeed.PUBLISH))
 
-    def _skipped(self, task: Task, need: WithheldNeed, name: str = "") -> Task:
-        cause = Withheld(task=task.name, need=need, name=name)
+    def withheld_in(self, plan: Plan) -> tuple[Withheld, ...]:
+        """Return the causes in the order of the plan's tasks. A cause `is_whole` if nothing of its task still runs."""
+        positions = {task.name: position for position, task in enumerate(plan.tasks)}
+        skipped = {task.name for task in plan.tasks if _is_skipped(task)}
+        causes = sorted(self._causes, key=lambda cause: positions[cause.task])
+        return tuple(replace(cause, is_whole=cause.task in skipped) for cause in causes)
+
+    def _record(self, cause: Withheld) -> None:
         self._causes[cause] = None
+
+    def _skip(self, task: Task, need: WithheldNeed, name: str = "") -> Task:
+        """Record the cause, and return the task as skipped. `name` identifies what it needs, such as the secret."""
+        cause = Withheld(task=task.name, need=need, name=name)
+        self._record(cause)
         # The tasks of a `gang` share volumes and so run on one agent. A skipped task's label constraints must not
         # restrict the choice of that agent.
         constraints = task.constraints if task.gang is None else ()
@@ -180,18 +201,17 @@ class _Skipper:
         return replace(task, skip_reason=cause.sentence, late=(), constraints=constraints)
 
 
-def _dependents(flow: DataFlow, after: dict[str, str], skipped: set[str]) -> Iterator[tuple[str, str]]:
-    """Yield the name of each further task to skip, and the name of the skipped task that it depends on.
-
-    `skipped` has the tasks that are skipped so far. A task depends on a skipped task if `after` maps it to that task,
-    or if it uses that task's data. `flow.sources` maps each task to the tasks whose data it uses.
+def _dependents_to_skip(flow: DataFlow, blocker_of: dict[str, str], skipped: set[str]) -> dict[str, str]:
+    """Map each further task to skip to its reason: the blocker that it follows, or a skipped task whose data it uses.
 
     Tasks with `when: failure` or `when: always` are left out, because they do not need their dependencies to succeed.
     """
-    for name, sources in flow.sources.items():
-        source = after.get(name) or min(skipped.intersection(sources), default="")
-        if source and name not in skipped and flow.tasks[name].when is When.SUCCESS:
-            yield name, source
+    dependency_of = {}
+    for name, data_sources in flow.sources.items():
+        dependency = blocker_of.get(name) or min(skipped.intersection(data_sources), default="")
+        if dependency and name not in skipped and flow.tasks[name].when is When.SUCCESS:
+            dependency_of[name] = dependency
+    return dependency_of
 
 
 def _pushes_a_build(job: Task) -> bool:
@@ -229,13 +249,14 @@ def _warnings(withheld: Sequence[Withheld]) -> Iterator[Finding]:
 
     There is no warning for a task that is skipped only because it depends on another skipped task.
     """
-    firsts: dict[str, Withheld] = {}
-    for one in withheld:
-        if one.need is not WithheldNeed.TASK:
-            firsts.setdefault(one.sentence, one)
-    for sentence, one in firsts.items():
-        message = f"{'' if one.is_whole else 'a part of '}'{one.task}' is skipped: {sentence}"
-        yield Finding(severity="warning", code="withheld", path="", message=message, hint=_hint(one), line=0, column=0)
+    first_cause_by_sentence: dict[str, Withheld] = {}
+    for cause in withheld:
+        if cause.need is not WithheldNeed.TASK:
+            first_cause_by_sentence.setdefault(cause.sentence, cause)
+    for sentence, cause in first_cause_by_sentence.items():
+        message = f"{'' if cause.is_whole else 'a part of '}'{cause.task}' is skipped: {sentence}"
+        hint = _hint(cause)
+        yield Finding(severity="warning", code="withheld", path="", message=message, hint=hint, line=0, column=0)
 
 
 def _hint(cause: Withheld) -> str | None:

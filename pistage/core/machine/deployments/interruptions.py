@@ -1,9 +1,13 @@
-"""Protects running deployments from automatic cancellation and from the removal of their agent."""
+"""Protects running deployments from automatic cancellation and from the removal of their agent.
+
+A task is identified by its position in its run. A deployment and its tests refer to tasks of the plan. The jobs of a
+matrix are added later and have positions of their own, so a job's `leg_of` column holds the position of its matrix.
+"""
 
 from __future__ import annotations
 
 import json
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core.approvals import ApprovalState
 from pistage.core.commands import versions
@@ -14,14 +18,14 @@ from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
 #: Selects the deployments of the run ?1 that are being tested, or are running and have had an attempt. For a matrix, an
-#: attempt of any of its jobs counts. A job's `leg_of` is the position of its matrix.
+#: attempt of any of its jobs counts.
 _DEPLOYING: Final = f"""
 SELECT position, tests FROM deployment WHERE run_id = ?1
 AND ({deployment_tests.IS_BEING_TESTED} OR state = 'running'
   AND EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND deployment.position IN (position, leg_of) AND attempts > 0))
 """
-#: Selects for each unfinished task: its position, its position in the plan (for a matrix job, that of its matrix), and
-#: whether it lacks an approval. For older masters, every task with `approve` counts as lacking it.
+#: Selects each `_UnfinishedTask` of a run. `instr` tests whether the task's JSON requires an approval. For older
+#: masters, such a task counts as lacking its approval even after it got one.
 _UNFINISHED_TASKS: Final = f"""
 SELECT position, COALESCE(leg_of, position), instr(spec, '"approval":{{') AND NOT EXISTS (
   SELECT 1 FROM approval WHERE (approval.run_id, approval.position) = (task.run_id, task.position)
@@ -47,19 +51,20 @@ def uninterruptible_tasks(tx: Transaction, run_id: str) -> set[int]:
     """
     if not environment_scopes.is_scoped(tx.db):
         return set()
-    holders = tx.db.execute(_DEPLOYING, (run_id,)).fetchall()
+    deployments = tx.db.execute(_DEPLOYING, (run_id,)).fetchall()
     is_rollback = tx.db.execute(_IS_ROLLING_BACK, (run_id,)).fetchone() is not None
-    if not holders and not is_rollback:
+    if not deployments and not is_rollback:
         return set()
-    tasks = tx.db.execute(_UNFINISHED_TASKS, (run_id,)).fetchall()
+    tasks = [_UnfinishedTask(*row) for row in tx.db.execute(_UNFINISHED_TASKS, (run_id,)).fetchall()]
     if is_rollback:
-        return {position for position, _, _ in tasks}
-    tests: set[int] = set()
-    for _, text in holders:
-        tests.update(_positions_in(text))
-    tests -= {position for position, _, needs_approval in tasks if needs_approval}
-    spared = tests | {position for position, _ in holders}
-    return {position for position, position_in_plan, _ in tasks if position_in_plan in spared}
+        return {task.position for task in tasks}
+
+    unapproved = {task.position for task in tasks if task.lacks_approval}
+    protected: set[int] = set()  # positions in the plan
+    for position, tests in deployments:
+        protected.add(position)
+        protected |= _positions_in(tests) - unapproved
+    return {task.position for task in tasks if task.position_in_plan in protected}
 
 
 def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> None:
@@ -75,6 +80,12 @@ def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> No
         raise PistageError(Code.CONFLICT, f"agent {agent} may still be deploying to {environment!r}", hint=hint)
 
 
-def _positions_in(tests: str | None) -> list[int]:
+class _UnfinishedTask(NamedTuple):
+    position: int
+    position_in_plan: int  # for a matrix job, the position of its matrix
+    lacks_approval: bool
+
+
+def _positions_in(tests: str | None) -> set[int]:
     """Parse the column `deployment.tests`, which is NULL or looks like ",3,4,"."""
-    return [int(one) for one in (tests or "").split(",") if one]
+    return {int(number) for number in (tests or "").split(",") if number}

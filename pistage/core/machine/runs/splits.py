@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import codec, limits
 from pistage.core.machine.outcome import Transaction
@@ -31,14 +31,14 @@ COALESCE({home_repository_sql()}, ''), run.project, IIF({home_repository_sql()} 
 """
 #: Selects the durations for a pipeline and the title of a share.
 TIMES: Final = "SELECT times_ms FROM split_timing WHERE (repository_id, project, pipeline, title) = (?, ?, ?, ?)"
-# Selects the job of an attempt: its run id, position, definition and runtime values, whether its durations count, and
-# the three values of `PIPELINE`. Durations count only if the run is trusted, was not debugged, and either has no
-# repository or is of the default branch. The columns `is_untrusted` and `debugged` store false as NULL.
-# `SPEC` is the definition, and `late` holds the runtime values, which are the results of its runtime expressions.
+# SQL: whether the durations that `run` has measured are worth storing. It must be trusted and not debugged (both
+# columns store false as NULL), and either have no repository or be of the default branch.
+_ARE_TIMES_RELIABLE: Final = f"""run.is_untrusted IS NULL AND run.debugged IS NULL AND (run.repository_id IS NULL
+  OR run.git_ref = (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = run.repository_id))"""
+# Selects the `_Job` of an attempt.
 _JOB: Final = f"""
 SELECT task.run_id, task.position, {SPEC}, task_values.late,
-  run.is_untrusted IS NULL AND run.debugged IS NULL AND (run.repository_id IS NULL
-  OR run.git_ref = (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = run.repository_id)), {PIPELINE}
+  {_ARE_TIMES_RELIABLE}, {PIPELINE}
 FROM attempt JOIN task USING (run_id, position) JOIN task_values USING (run_id, position)
 JOIN run ON run.id = task.run_id WHERE attempt.id = ?
 """
@@ -63,28 +63,19 @@ def note_report(tx: Transaction, attempt_id: str, report: ShareReport) -> None:
     """Record what the job's next attempt must run, and the durations of a trusted run of the default branch."""
     if (row := tx.db.execute(_JOB, (attempt_id,)).fetchone()) is None:
         return
-    run_id, position, spec, late, is_measuring, *pipeline = row
-    task: Task | None = codec.from_json_or_none(Task, spec)
-    split = with_runtime_values(task, json.loads(late)).split if task else None
+    job = _Job(*row)
+    task: Task | None = codec.from_json_or_none(Task, job.task_json)
+    split = with_runtime_values(task, json.loads(job.runtime_values_json)).split if task else None
     if split is None or split.share is None:
         return
     rerun = None if report.rerun is None else codec.to_json(Rerun, report.rerun)
-    tx.db.execute(_SET_RERUN, (rerun, run_id, position))
-    if not is_measuring:
+    tx.db.execute(_SET_RERUN, (rerun, job.run_id, job.position))
+    if not job.are_times_reliable:
         return
-    measured = zip(split.share.files, report.times_ms, strict=False)
-    new = {timing_key(file): time_ms for file, time_ms in measured if time_ms != UNMEASURED}
-    if new:
-        _store_times(tx, (*pipeline, split.share.title), new)
-
-
-def _store_times(tx: Transaction, key: tuple[object, ...], new: dict[str, int]) -> None:
-    """Merge `new` into the stored durations of one split task. Past the limit, the oldest measurements are dropped."""
-    (text,) = tx.db.execute(TIMES, key).fetchone() or ("{}",)
-    older = [(file_key, time_ms) for file_key, time_ms in json.loads(text).items() if file_key not in new]
-    latest = [*older, *new.items()][-limits.SPLIT_FILES_MAX :]
-    tx.db.execute(_PUT_TIMES, (*key, json.dumps(dict(latest)), tx.at))
-    tx.db.execute("DELETE FROM split_timing WHERE at < ?", (tx.at - _UNUSED_MS,))
+    file_times = zip(split.share.files, report.times_ms, strict=False)
+    times_ms = {timing_key(file): time_ms for file, time_ms in file_times if time_ms != UNMEASURED}
+    if times_ms:
+        _store_times(tx, job, split.share.title, times_ms)
 
 
 def note_partitions(tx: Transaction, run_id: str, partitions: Mapping[str, Sequence[int]]) -> None:
@@ -97,3 +88,26 @@ def note_partitions(tx: Transaction, run_id: str, partitions: Mapping[str, Seque
 def copy_reruns(tx: Transaction, run_id: str, source_id: str) -> None:
     """Let the jobs that a retry has copied continue with the files that failed in the run `source_id`."""
     tx.db.execute(_COPY_RERUNS, {"run_id": run_id, "source": source_id})
+
+
+class _Job(NamedTuple):
+    """A job of a task with `split`. The last three fields are those of `PIPELINE`."""
+
+    run_id: str
+    position: int
+    task_json: str
+    runtime_values_json: str  # the results of its runtime expressions
+    are_times_reliable: bool | None
+    repository_id: str
+    project: str
+    pipeline: str
+
+
+def _store_times(tx: Transaction, job: _Job, share_title: str, times_ms: dict[str, int]) -> None:
+    """Merge `times_ms` into the stored durations of a task. Past the limit, the oldest measurements are dropped."""
+    key = (job.repository_id, job.project, job.pipeline, share_title)
+    (stored_json,) = tx.db.execute(TIMES, key).fetchone() or ("{}",)
+    older = [(file_key, time_ms) for file_key, time_ms in json.loads(stored_json).items() if file_key not in times_ms]
+    latest = [*older, *times_ms.items()][-limits.SPLIT_FILES_MAX :]
+    tx.db.execute(_PUT_TIMES, (*key, json.dumps(dict(latest)), tx.at))
+    tx.db.execute("DELETE FROM split_timing WHERE at < ?", (tx.at - _UNUSED_MS,))

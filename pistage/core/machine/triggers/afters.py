@@ -1,20 +1,20 @@
-"""Stores `after` triggers, which run a pipeline after other pipelines, and creates each downstream run exactly once.
+"""Stores `after` triggers, and creates each of their runs exactly once.
 
-There are three tables:
+If the pipeline `deploy` runs after `build`, then `deploy` is downstream and has the trigger, and `build` is upstream.
 
-- `after_rule` has one trigger for each downstream pipeline, whose name is in the column `definition`. Its `fence` is
-  the Raft log index of its last change. A command with another fence was prepared for an older version of the trigger.
-- `after_pipeline` lists the upstream pipelines of each trigger.
-- `after_due` gets a row when an upstream run finishes. Its `outcome` is "" until the downstream run is decided.
+1. `put` stores the trigger in `after_rule`, and its upstream pipelines in `after_pipeline`. The column `definition` is
+   the downstream pipeline's name.
+2. When an upstream run finishes, `after_due` gets a row with an empty `outcome`. The downstream run is then "due".
+3. The leader plans that run, and `fire` creates it and sets `outcome`. The trigger's `fence` is the Raft log index of
+   its last change, so a command with another fence was planned for an older version of the trigger.
 
-The result of a scheduled run includes its downstream runs, so a schedule may be waiting for a run that is still due. It
-knows that run by a placeholder id from `due_key`. `hand_over` replaces the placeholder with the run's real id. If the
-run is never created, `run_ended` ends the wait.
+The result of a scheduled run includes its downstream runs, so a schedule may wait for a run that is still due. It knows
+that run by a placeholder id. Whatever decides a due run must therefore tell the schedule too.
 """
 
 from __future__ import annotations
 
-from typing import Any, assert_never
+from typing import NamedTuple, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -31,6 +31,7 @@ from pistage.core.model import Starter, State, Trigger
 from pistage.core.trigger_settings import AfterRule
 from pistage.errors import Code, PistageError
 
+# The values of `after_due.outcome`.
 _RAN = "ran"
 _SKIPPED = "skipped"
 _FAILED = "failed"
@@ -41,18 +42,18 @@ VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
 _CHANGE = "UPDATE after_rule SET owner = ?, fence = ?, at = ?, spec = ?, source = ?, known_by = ? WHERE id = ?"
 # Selects the pipelines that run after a given one, except the pipeline whose trigger is being replaced.
-_NEXT = """
+_DOWNSTREAM = """
 SELECT DISTINCT after_rule.definition FROM after_pipeline JOIN after_rule ON after_rule.id = after_pipeline.after_id
 WHERE after_pipeline.project = ? AND after_pipeline.pipeline = ? AND after_rule.definition <> ?
 ORDER BY after_rule.definition
 """
+# Selects a `_DueRun`.
 _DUE = """
 SELECT after_due.depth, after_rule.project, after_rule.definition, after_rule.owner, after_rule.fence,
   after_rule.source, run.name, run.number, run.is_untrusted, run.stranger
 FROM after_due JOIN after_rule ON after_rule.id = after_due.after_id JOIN run ON run.id = after_due.run_id
 WHERE after_due.after_id = ? AND after_due.run_id = ? AND after_due.outcome = ''
 """
-_FENCE_COLUMN = 4  # the position of `after_rule.fence` in a row of `_DUE`
 _DECIDE = """
 UPDATE after_due SET outcome = ?, made_run_id = ?, at = ?, reason = ?
 WHERE after_id = ? AND run_id = ? AND outcome = ''
@@ -66,10 +67,7 @@ _LIMIT = SharedLimit(rows="after_rule", things="definitions that come after othe
 
 
 def carry_out(tx: Transaction, command: c.AfterCommand) -> dict[str, object]:
-    """Apply a command for `after` triggers, which run one pipeline after another has finished.
-
-    The command sets a trigger, deletes it, or creates the runs that it has yet to start.
-    """
+    """Apply a command that sets a trigger, deletes it, or creates its due runs."""
     match command:
         case c.PutAfter():
             return put(tx, command)
@@ -82,11 +80,8 @@ def carry_out(tx: Transaction, command: c.AfterCommand) -> dict[str, object]:
 
 
 def put(tx: Transaction, command: c.PutAfter) -> dict[str, object]:
-    """Create or update an `after` trigger, which runs one pipeline when another finishes.
-
-    Downstream runs that were already triggered, but not created yet, will use the new pipeline file.
-    """
-    _refuse_circles(tx, command)
+    """Create or update a trigger. Its runs that are already due will use the new pipeline file."""
+    _refuse_cycle(tx, command)
     after_id = _id_of(tx, command.project, command.definition)
     _refuse_too_many(tx, command, after_id)
     content = (codec.to_json(AfterRule, command.rule), command.source, known_by_column(command.known_by))
@@ -108,10 +103,7 @@ def put(tx: Transaction, command: c.PutAfter) -> dict[str, object]:
 
 
 def delete(tx: Transaction, command: c.DeleteAfter) -> dict[str, object]:
-    """Delete an `after` trigger, which runs one pipeline when another finishes, and the trigger's history.
-
-    Downstream runs that the trigger has not created yet are never created.
-    """
+    """Delete a trigger and its history. Its due runs are never created."""
     after_id = _id_of(tx, command.project, command.definition)
     if after_id is None:
         raise PistageError(Code.NOT_FOUND, f"{command.definition!r} comes after nothing", hint="see pistage after ls")
@@ -134,65 +126,10 @@ def fire(tx: Transaction, command: c.FireAfters) -> dict[str, object]:
     the reason for rejecting it.
     """
     draft = None if command.plan is None else draft_of(tx, command.plan)
-    verdicts = []
-    for one in command.fires:
-        row = tx.db.execute(_DUE, (command.after_id, one.after_run)).fetchone()
-        if row is None:
-            verdicts.append("it was decided before")
-        elif row[_FENCE_COLUMN] != command.fence:
-            verdicts.append("the definition has changed")
-        else:
-            verdicts.append("")
-            _decide(tx, command, one, draft, row)
+    verdicts = [_decide_due_run(tx, command, request, draft) for request in command.fires]
     tx.db.execute(_FORGET, {"id": command.after_id, "kept": limits.FIRES_KEPT})
     tx.has_due_afters = True  # make the leader check for remaining due runs
     return {"verdicts": verdicts}
-
-
-def _decide(
-    tx: Transaction, command: c.FireAfters, one: c.AfterFire, draft: Draft | None, row: tuple[object, ...]
-) -> None:
-    """Create one downstream run, and record the outcome. `draft` is None if planning failed. `row` is from `_DUE`."""
-    outcome = _FAILED
-    made = None  # the id of the downstream run, once it exists
-    reason = command.reason[: limits.REASON_CHARS_MAX]
-    schedule_followers.hand_over(tx, schedule_followers.due_key(command.after_id, one.after_run), one.run_id)
-    if draft is not None:
-        draft, origin = _authorized_draft_and_origin(tx, draft, one.after_run, row)
-        try:
-            make_runs(tx, origin, [(one.run_id, draft)])
-        except PistageError as refusal:
-            outcome = _SKIPPED
-            reason = refusal.message
-        else:
-            inherit_starters(tx, one.run_id, one.after_run)
-            copy_to_downstream(tx, one.run_id, one.after_run)
-            # A plan with a `refusal` gives a run that only fails with that reason.
-            outcome = _FAILED if draft.plan.refusal else _RAN
-            made = one.run_id
-            reason = draft.plan.refusal
-    tx.db.execute(_DECIDE, (outcome, made, tx.at, reason, command.after_id, one.after_run))
-    if made is None:
-        schedule_results.run_ended(tx, one.run_id, State.FAILED)
-
-
-def _authorized_draft_and_origin(
-    tx: Transaction, draft: Draft, upstream_id: str, row: tuple[Any, ...]
-) -> tuple[Draft, Origin]:
-    """Prepare the downstream run for a row of `_DUE`. It will fail if the trigger's owner has lost their role."""
-    depth, project, definition, owner, _fence, source, upstream_name, upstream_number, is_untrusted, stranger = row
-    authorized = owners.fail_unless_authorized(tx, project, owner, draft, (DependentKind.AFTER, definition))
-    origin = Origin(
-        project=project,
-        owner=owner,
-        known_by=known_by_of(tx, project, DependentKind.AFTER, definition),
-        source=source,
-        trigger=Trigger(kind=Starter.RUN, name=f"{upstream_name}#{upstream_number}", run_id=upstream_id, depth=depth),
-        # The downstream run inherits the upstream run's trust, and the external contributor behind it.
-        is_untrusted=bool(is_untrusted),
-        stranger=stranger,
-    )
-    return authorized, origin
 
 
 def cancel_due(tx: Transaction, placeholder: str, reason: str) -> None:
@@ -205,7 +142,80 @@ def cancel_due(tx: Transaction, placeholder: str, reason: str) -> None:
     schedule_results.run_ended(tx, placeholder, State.CANCELLED)
 
 
-def _refuse_circles(tx: Transaction, command: c.PutAfter) -> None:
+class _DueRun(NamedTuple):
+    """A downstream run that has yet to be created, with its trigger and its upstream run."""
+
+    depth: int  # its position in a chain of triggers
+    project: str
+    pipeline: str
+    owner: str
+    fence: int
+    source: str
+    upstream_name: str
+    upstream_number: int
+    is_upstream_untrusted: int | None
+    upstream_stranger: str | None  # the external contributor behind the upstream run
+
+
+class _Decision(NamedTuple):
+    """What became of a due run."""
+
+    outcome: str
+    reason: str
+    run_id: str | None = None  # None if no run was created
+
+
+def _decide_due_run(tx: Transaction, command: c.FireAfters, request: c.AfterFire, draft: Draft | None) -> str:
+    """Create one downstream run and record the outcome. Return why the request is rejected, or "".
+
+    `draft` is None if the leader could not plan the run.
+    """
+    upstream_id = request.after_run
+    row = tx.db.execute(_DUE, (command.after_id, upstream_id)).fetchone()
+    if row is None:
+        return "it was decided before"
+    due = _DueRun(*row)
+    if due.fence != command.fence:
+        return "the definition has changed"
+
+    placeholder = schedule_followers.due_key(command.after_id, upstream_id)
+    schedule_followers.hand_over(tx, placeholder, request.run_id)  # a schedule now waits for the run's real id
+    if draft is None:
+        decision = _Decision(_FAILED, command.reason[: limits.REASON_CHARS_MAX])
+    else:
+        decision = _create_run(tx, request, draft, due)
+    tx.db.execute(_DECIDE, (decision.outcome, decision.run_id, tx.at, decision.reason, command.after_id, upstream_id))
+    if decision.run_id is None:
+        schedule_results.run_ended(tx, request.run_id, State.FAILED)
+    return ""
+
+
+def _create_run(tx: Transaction, request: c.AfterFire, draft: Draft, due: _DueRun) -> _Decision:
+    """Try to create a downstream run. The run will fail if the trigger's owner has lost their role."""
+    upstream_id = request.after_run
+    upstream_title = f"{due.upstream_name}#{due.upstream_number}"
+    draft = owners.fail_unless_authorized(tx, due.project, due.owner, draft, (DependentKind.AFTER, due.pipeline))
+    origin = Origin(
+        project=due.project,
+        owner=due.owner,
+        known_by=known_by_of(tx, due.project, DependentKind.AFTER, due.pipeline),
+        source=due.source,
+        trigger=Trigger(kind=Starter.RUN, name=upstream_title, run_id=upstream_id, depth=due.depth),
+        is_untrusted=bool(due.is_upstream_untrusted),
+        stranger=due.upstream_stranger,
+    )
+    try:
+        make_runs(tx, origin, [(request.run_id, draft)])
+    except PistageError as refusal:
+        return _Decision(_SKIPPED, refusal.message)
+    inherit_starters(tx, request.run_id, upstream_id)
+    copy_to_downstream(tx, request.run_id, upstream_id)
+    # A plan with a `refusal` gives a run that only fails with that reason.
+    outcome = _FAILED if draft.plan.refusal else _RAN
+    return _Decision(outcome, draft.plan.refusal, request.run_id)
+
+
+def _refuse_cycle(tx: Transaction, command: c.PutAfter) -> None:
     """Reject a trigger that would form a cycle.
 
     A pipeline that runs after itself, directly or indirectly, would run forever. The search follows the triggers
@@ -223,11 +233,10 @@ def _refuse_circles(tx: Transaction, command: c.PutAfter) -> None:
                 f"each would come after the other without end: {names} → {command.definition}",
                 hint="remove one `after` trigger to break the cycle; pistage after ls lists them",
             )
-        following = tx.db.execute(_NEXT, (command.project, name, command.definition)).fetchall()
-        for (after,) in following:
-            if after not in came_from:
-                came_from[after] = name
-                waiting.append(after)
+        for (downstream,) in tx.db.execute(_DOWNSTREAM, (command.project, name, command.definition)).fetchall():
+            if downstream not in came_from:
+                came_from[downstream] = name
+                waiting.append(downstream)
 
 
 def _chain_to(name: str, came_from: dict[str, str]) -> list[str]:

@@ -1,6 +1,11 @@
-"""Cluster status for the CLI: the leader's view of the masters, merged with each master's own report.
+"""Asks several masters at once for their view of the cluster, and formats the result for the CLI.
 
-Also has the checks that run before a master joins a cluster, or a cluster is recovered or restored.
+Each master answers with a "report" (`Cluster`): its own figures, such as its disk space, and the list of members as it
+knows them. The reports have two uses:
+
+- `fetch_group_status` merges them into one "status", which `columns`, `health_summary` and `outgoing_lines` format.
+- `fetch_group`, `find_alive` and `refuse_if_alive` check them before a master joins, or a cluster is restored or
+  recovered.
 """
 
 from __future__ import annotations
@@ -39,9 +44,11 @@ _DISK_HEADINGS: Final = {
 }
 #: One master's report on itself and the cluster. `node` is that master's id, and `leader` the id of its leader, if any.
 Cluster = dict[str, Any]
+#: A master's report, or the error of the request for it.
+_Answer = Cluster | PistageError
 
 
-# --- the status table ------------------------------------------------------------------------------------------------
+# --- fetching the status ----------------------------------------------------------------------------------------------
 
 
 async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -> Cluster:
@@ -49,26 +56,15 @@ async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -
 
     Without a leader, the view of the first master that responds is used.
     """
-    first = await client.fetch_cluster()
-    urls = {master["id"]: master["url"] for master in first["masters"] if master.get("url")}
+    first_report = await client.fetch_cluster()
+    urls = {master["id"]: master["url"] for master in first_report["masters"] if master.get("url")}
     answers = _fetch_all(client, urls, with_disk_usage=with_disk_usage)
     # If the master that just answered is unreachable at its own URL, the masters are behind a proxy.
-    is_behind_proxy = isinstance(answers.get(first["node"]), PistageError)
-    if is_behind_proxy:
-        first = await client.fetch_cluster(asks_each=True, with_disk_usage=with_disk_usage)
-        answers |= _relayed_reports(first)
-    view = _leader_view(first, answers)
-    furthest_index = max([_applied(view), *map(_applied, answers.values())])
-    masters = [_master(one, answers.get(one["id"]), furthest_index) for one in view["masters"]]
-    voters = [master for master in masters if master["is_voter"]]
-    alive = sum(master["error"] is None and not master["is_disk_full"] for master in voters)
-    status = {key: view.get(key) for key in ("cluster_id", "leader", "leader_url", "term", "version", "restore")}
-    status["runs_to_compact"] = view.get("runs_to_compact")
-    if "backup_at" in view:  # a missing key means "not reported", whereas None means "no backup yet"
-        status["backup_at"] = view["backup_at"]
-    # `may_fail` is the number of live voters beyond a quorum. If it is negative, that many voters must come back.
-    quorum = len(voters) // 2 + 1
-    return status | {"voters": len(voters), "may_fail": alive - quorum, "masters": masters}
+    is_behind_proxy = isinstance(answers.get(first_report["node"]), PistageError)
+    if is_behind_proxy:  # let that master ask the others
+        first_report = await client.fetch_cluster(asks_each=True, with_disk_usage=with_disk_usage)
+        answers |= _relayed_reports(first_report)
+    return _merged_status(_leader_report(first_report, answers), answers)
 
 
 def _relayed_reports(report: Cluster) -> dict[str, Cluster]:
@@ -80,58 +76,83 @@ def _relayed_reports(report: Cluster) -> dict[str, Cluster]:
     return reports
 
 
-def _leader_view(first: Cluster, answers: Mapping[str, Cluster | PistageError]) -> Cluster:
-    """Return the report of the master that `first` names as leader.
+def _leader_report(first_report: Cluster, answers: Mapping[str, _Answer]) -> Cluster:
+    """Return the report of the master that `first_report` names as leader.
 
-    Fall back to `first` if there is no leader, if the leader did not respond, or if it is no longer the leader.
+    Fall back to `first_report` if there is no leader, or if it did not respond or no longer leads.
     """
-    leader = answers.get(first["leader"] or "")
+    leader = answers.get(first_report["leader"] or "")
     if isinstance(leader, dict) and leader["node"] == leader.get("leader"):
         return leader
-    return first
+    return first_report
 
 
-def _master(member: Mapping[str, Any], own_report: Cluster | PistageError | None, furthest: int) -> dict[str, Any]:
-    """Build one master's entry in the cluster status: its role, version, replication lag and disk state.
+def _merged_status(leader_report: Cluster, answers: Mapping[str, _Answer]) -> Cluster:
+    """Combine the leader's list of members with each member's own answer. `answers` is keyed by master id."""
+    furthest_index = max(map(_applied_index, [leader_report, *answers.values()]))
+    masters = [_master_status(member, answers.get(member["id"]), furthest_index) for member in leader_report["masters"]]
+    voters = [master for master in masters if master["is_voter"]]
+    live_voters = [voter for voter in voters if voter["error"] is None and not voter["is_disk_full"]]
+    quorum = len(voters) // 2 + 1
 
-    `member` is the master's entry in the cluster's member list. `own_report` is the status that the master itself
-    reported, or the error if it did not respond, or None if it has no URL. Values in `own_report` take precedence over
-    `member`. Lag is measured against the Raft log index `furthest`.
+    copied_keys = ("cluster_id", "leader", "leader_url", "term", "version", "restore", "runs_to_compact")
+    status = {key: leader_report.get(key) for key in copied_keys}
+    if "backup_at" in leader_report:  # a missing key means "not reported", whereas None means "no backup yet"
+        status["backup_at"] = leader_report["backup_at"]
+    return status | {
+        "voters": len(voters),
+        "may_fail": len(live_voters) - quorum,  # if it is negative, that many voters must come back
+        "masters": masters,
+    }
+
+
+def _master_status(member: Mapping[str, Any], answer: _Answer | None, furthest_index: int) -> dict[str, Any]:
+    """Build one master's entry in the status, from the leader's entry `member` and the master's own `answer`.
+
+    `answer` is None if the master has no URL. Lag is measured against the Raft log index `furthest_index`.
     """
-    # `reported` is empty unless this very master responded. Another one may have taken over its URL.
-    reported: Mapping[str, Any] = (
-        own_report if isinstance(own_report, dict) and own_report["node"] == member["id"] else {}
-    )
-    applied = reported.get("applied_index", member.get("match_index"))
+    own_report: Mapping[str, Any] = {}
+    if isinstance(answer, dict) and answer["node"] == member["id"]:  # another master may have taken over its URL
+        own_report = answer
+    applied = own_report.get("applied_index", member.get("match_index"))
     return {
         "id": member["id"],
         "url": member.get("url"),
         "role": member["role"],
         "is_voter": member.get("is_voter", True),
-        "version": reported.get("version", member.get("version")),
+        "version": own_report.get("version", member.get("version")),
         "applied_index": applied,
-        "lag": None if applied is None else max(0, furthest - applied),
-        "catching_up": reported.get("catching_up"),
-        "digest": reported.get("digest"),
+        "lag": None if applied is None else max(0, furthest_index - applied),
+        "catching_up": own_report.get("catching_up"),
+        "digest": own_report.get("digest"),
         "last_heard_ms": member.get("last_heard_ms"),
         "clock_offset_ms": member.get("clock_offset_ms"),
-        "is_open_without_tls": reported.get("is_open_without_tls"),
-        "is_disk_full": reported.get("is_disk_full"),
-        "disk_free_bytes": reported.get("disk_free_bytes"),
-        "disk_usage": reported.get("disk_usage"),
-        "outgoing": reported.get("outgoing"),
-        "error": None if reported else _why_unreachable(own_report),
+        "is_open_without_tls": own_report.get("is_open_without_tls"),
+        "is_disk_full": own_report.get("is_disk_full"),
+        "disk_free_bytes": own_report.get("disk_free_bytes"),
+        "disk_usage": own_report.get("disk_usage"),
+        "outgoing": own_report.get("outgoing"),
+        "error": None if own_report else _why_unreachable(answer),
     }
 
 
-def _why_unreachable(own_report: Cluster | PistageError | None) -> str:
-    match own_report:
+def _why_unreachable(answer: _Answer | None) -> str:
+    match answer:
         case PistageError():
-            return own_report.message
+            return answer.message
         case None:
             return "its address is not known"
         case _:
-            return f"another master answers there: {own_report['node']}"
+            return f"another master answers there: {answer['node']}"
+
+
+def _applied_index(answer: _Answer) -> int:
+    if not isinstance(answer, dict):
+        return 0
+    return answer.get("applied_index") or 0
+
+
+# --- the tables -------------------------------------------------------------------------------------------------------
 
 
 def columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
@@ -147,22 +168,59 @@ def columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
         "LAG": lambda master: _number(master["lag"]),
         "CONTACT": lambda master: _ago(master["last_heard_ms"]),
         "CLOCK": lambda master: clock(master["clock_offset_ms"]),
-        "DISK": _disk,
+        "DISK": _free_space,
         "ANSWERS": lambda master: "yes" if master["error"] is None else f"no: {master['error']}",
     }
 
 
 def disk_columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
     """Return the columns of the table that shows what uses each master's disk."""
-    used = {heading: functools.partial(_used, kind) for kind, heading in _DISK_HEADINGS.items()}
-    return {"MASTER": columns(masters)["MASTER"], **used, "DISK": _disk}
+    used = {heading: functools.partial(_used_space, kind) for kind, heading in _DISK_HEADINGS.items()}
+    return {"MASTER": columns(masters)["MASTER"], **used, "DISK": _free_space}
 
 
-def _used(kind: str, master: Mapping[str, Any]) -> str:
+def clock(offset_ms: int | None) -> str:
+    """Format the offset of a machine's clock from the cluster's time, such as "in sync" or "5s ahead"."""
+    if offset_ms is None:
+        return "-"
+    if abs(offset_ms) <= limits.CLOCK_OFF_MS:
+        return "in sync"
+    off = stdio.duration(abs(offset_ms) / 1000)
+    return f"{off} {'ahead' if offset_ms > 0 else 'behind'}"
+
+
+def _distinct_prefix_length(ids: Sequence[str]) -> int:
+    """Return how many leading characters are needed to distinguish these ids. Ids are never cut below `_ID_CHARS`."""
+    longest = max(map(len, ids), default=0)
+    for length in range(_ID_CHARS, longest):
+        if len({one[:length] for one in ids}) == len(ids):
+            return length
+    return longest
+
+
+def _number(value: int | None) -> str:
+    return "-" if value is None else str(value)
+
+
+def _ago(milliseconds: int | None) -> str:
+    return "-" if milliseconds is None else f"{stdio.duration(milliseconds / 1000)} ago"
+
+
+def _used_space(kind: str, master: Mapping[str, Any]) -> str:
     """Format the space that one kind of data uses, with `~` before an estimate."""
     if not (usage := master["disk_usage"]):  # the master is unreachable, or too old to report it
         return "-"
     return ("~" if kind in usage["estimated"] else "") + stdio.size(usage["used_bytes"][kind])
+
+
+def _free_space(master: Mapping[str, Any]) -> str:
+    if master["is_disk_full"]:
+        return "full"
+    free = master["disk_free_bytes"]
+    return "-" if free is None else f"{stdio.size(free)} free"
+
+
+# --- the lines below the tables ---------------------------------------------------------------------------------------
 
 
 def health_summary(status: Mapping[str, Any]) -> str:
@@ -184,38 +242,13 @@ def health_summary(status: Mapping[str, Any]) -> str:
     return "; ".join([summary, *_health_warnings(status["masters"])])
 
 
-def _health_warnings(masters: Sequence[Any]) -> list[str]:
-    unreachable = [_url_or_id(one) for one in masters if one["error"] is not None]
-    warnings = [f"no answer from {', '.join(unreachable)}"] if unreachable else []
-    warnings += [f"the disk of {_url_or_id(one)} is full" for one in masters if one["is_disk_full"]]
-    warnings += [f"{_url_or_id(one)} is {one['catching_up']}" for one in masters if one.get("catching_up")]
-    for master in masters:
-        offset = clock(master["clock_offset_ms"])
-        if offset not in _HARMLESS_CLOCKS:
-            warnings.append(f"the clock of {_url_or_id(master)} is {offset} and is ignored: synchronise it by NTP")
-    if is_unencrypted(masters):
-        warnings.append(f"{UNENCRYPTED_WARNING}: {SET_TLS}")
-    return warnings
-
-
-def _url_or_id(master: Mapping[str, Any]) -> str:
-    return str(master["url"] or master["id"])
-
-
 def outgoing_lines(status: Mapping[str, Any]) -> Iterator[tuple[str, bool]]:
     """Yield lines about the outgoing workers and the last backup, each with whether it is a warning.
 
     An outgoing worker is a part of a master that contacts other systems, such as `notifications` or `archive`. It gets
     one line per failing destination, or a single line if nothing fails.
     """
-    workers: dict[str, list[str]] = {}
-    for master in status["masters"]:
-        for worker, failing in (master["outgoing"] or {}).items():
-            failures = workers.setdefault(worker, [])
-            for one in failing:
-                where = f"in project {one['project']}" if one["project"] else f"on {master['url']}"
-                failures.append(f"{one['name']} {where}: {one['problem']}")
-    for worker, failures in sorted(workers.items()):
+    for worker, failures in sorted(_failures_by_worker(status["masters"]).items()):
         if not failures:
             yield f"{worker}: no failures", False
         yield from ((f"{worker}: failing for {text}", True) for text in failures[:_FAILURES_MAX])
@@ -242,90 +275,42 @@ def is_unencrypted(masters: Iterable[Mapping[str, Any]]) -> bool:
     return any(one.get("is_open_without_tls") or _is_plain_and_remote(one.get("url")) for one in masters)
 
 
+def _health_warnings(masters: Sequence[Any]) -> list[str]:
+    unreachable = [_url_or_id(one) for one in masters if one["error"] is not None]
+    warnings = [f"no answer from {', '.join(unreachable)}"] if unreachable else []
+    warnings += [f"the disk of {_url_or_id(one)} is full" for one in masters if one["is_disk_full"]]
+    warnings += [f"{_url_or_id(one)} is {one['catching_up']}" for one in masters if one.get("catching_up")]
+    for master in masters:
+        offset = clock(master["clock_offset_ms"])
+        if offset not in _HARMLESS_CLOCKS:
+            warnings.append(f"the clock of {_url_or_id(master)} is {offset} and is ignored: synchronise it by NTP")
+    if is_unencrypted(masters):
+        warnings.append(f"{UNENCRYPTED_WARNING}: {SET_TLS}")
+    return warnings
+
+
+def _url_or_id(master: Mapping[str, Any]) -> str:
+    return str(master["url"] or master["id"])
+
+
+def _failures_by_worker(masters: Sequence[Any]) -> dict[str, list[str]]:
+    """Describe the failing destinations of each outgoing worker on all masters. The list is empty if none fails."""
+    failures_by_worker: dict[str, list[str]] = {}
+    for master in masters:
+        for worker, destinations in (master["outgoing"] or {}).items():
+            failures = failures_by_worker.setdefault(worker, [])
+            for destination in destinations:
+                where = f"in project {destination['project']}" if destination["project"] else f"on {master['url']}"
+                failures.append(f"{destination['name']} {where}: {destination['problem']}")
+    return failures_by_worker
+
+
 def _is_plain_and_remote(url: str | None) -> bool:
     parts = urlsplit(url or "")
     return parts.scheme == "http" and not is_loopback(parts.hostname or "")
 
 
-def _distinct_prefix_length(ids: Sequence[str]) -> int:
-    """Return how many leading characters are needed to distinguish these ids. Ids are never cut below `_ID_CHARS`."""
-    longest = max(map(len, ids), default=0)
-    for length in range(_ID_CHARS, longest):
-        if len({one[:length] for one in ids}) == len(ids):
-            return length
-    return longest
-
-
-def _applied(own_report: Cluster | PistageError) -> int:
-    if not isinstance(own_report, dict):
-        return 0
-    return own_report.get("applied_index") or 0
-
-
-def _number(value: int | None) -> str:
-    return "-" if value is None else str(value)
-
-
-def clock(offset_ms: int | None) -> str:
-    """Format the offset of a machine's clock from the cluster's time, such as "in sync" or "5s ahead"."""
-    if offset_ms is None:
-        return "-"
-    if abs(offset_ms) <= limits.CLOCK_OFF_MS:
-        return "in sync"
-    off = stdio.duration(abs(offset_ms) / 1000)
-    return f"{off} {'ahead' if offset_ms > 0 else 'behind'}"
-
-
-def _ago(milliseconds: int | None) -> str:
-    return "-" if milliseconds is None else f"{stdio.duration(milliseconds / 1000)} ago"
-
-
-def _disk(master: Mapping[str, Any]) -> str:
-    if master["is_disk_full"]:
-        return "full"
-    free = master["disk_free_bytes"]
-    return "-" if free is None else f"{stdio.size(free)} free"
-
-
-# --- checks before changing the cluster's membership -----------------------------------------------------------------
-
-
-def _fetch_all(
-    client: Client, urls: Mapping[str, str], *, with_disk_usage: bool = False
-) -> dict[str, Cluster | PistageError]:
-    """Request the cluster status from all URLs concurrently, and return each master's response or error.
-
-    The result has the same keys as `urls`. A master that does not respond in time keeps its initial timeout error.
-    """
-    answers: dict[str, Cluster | PistageError] = dict.fromkeys(
-        urls, PistageError(Code.UNAVAILABLE, "no answer in time")
-    )
-    deadline = time.monotonic() + _PATIENCE_S
-    fetch = functools.partial(_fetch, with_disk_usage=with_disk_usage)
-    with Workers(client) as workers:
-        started = [workers.start(functools.partial(fetch, name, url)) for name, url in urls.items()]
-        for worker in started:
-            # Wait for the workers in turn. Meanwhile, `told_until` yields the (name, answer) pairs that any of the
-            # workers passes to `tell` in `_fetch`.
-            for result in workers.told_until(worker, timeout_s=deadline - time.monotonic()):
-                name, answer = cast("tuple[str, Cluster | PistageError]", result)
-                answers[name] = answer
-    return answers
-
-
-async def _fetch(name: str, url: str, client: Client, tell: SendResult, *, with_disk_usage: bool) -> None:
-    try:
-        async with client.at(url) as master:
-            tell((name, await master.fetch_cluster(with_disk_usage=with_disk_usage)))
-    except PistageError as error:
-        tell((name, error))
-
-
-def _fetch_all_at(urls: Sequence[str], token: str | None, authorities: str) -> dict[str, Cluster | PistageError]:
-    """Return each master's response or error by URL. `authorities` gives the CA certificates to trust."""
-    if not urls:  # a single master has no peers
-        return {}
-    return _fetch_all(Client(urls, token, network=SocketNetwork(authorities)), {url: url for url in urls})
+# --- checks before changing the cluster's membership ------------------------------------------------------------------
 
 
 async def fetch_group(urls: Sequence[str], token: str | None, authorities: str = "") -> tuple[str, dict[str, str]]:
@@ -336,23 +321,15 @@ async def fetch_group(urls: Sequence[str], token: str | None, authorities: str =
     answers = _fetch_all_at(urls, token, authorities)
     reports = {url: answer for url, answer in answers.items() if isinstance(answer, dict)}
     if not reports:
-        errors = [answer for answer in answers.values() if isinstance(answer, PistageError)]
-        for error in errors:
-            if error.code is not Code.UNAVAILABLE:
-                raise error
-        hint = "the cluster must be running for a master to join; check peers"
-        if authorities:
-            hint += ", and that all masters have the same cluster_key_file"
-        reasons = "; ".join(error.message for error in errors)
-        raise PistageError(Code.UNAVAILABLE, f"none of the peers responds: {reasons}", hint=hint)
-    if len({answer["group_id"] for answer in reports.values()}) > 1:
+        raise _no_peer_error(answers.values(), has_authorities=bool(authorities))
+    if len({report["group_id"] for report in reports.values()}) > 1:
         raise PistageError(
             Code.CONFLICT,
             f"the peers belong to different clusters: {', '.join(sorted(reports))}",
             hint="list the masters of one cluster in peers, and join the others one by one",
         )
     # The leader, or else the master with the longest log, has the latest list of members.
-    newest = max(reports.values(), key=lambda answer: (answer["leader"] == answer["node"], answer["last_index"]))
+    newest = max(reports.values(), key=lambda report: (report["leader"] == report["node"], report["last_index"]))
     return newest["group_id"], {master["id"]: master["url"] or "" for master in newest["masters"]}
 
 
@@ -388,3 +365,53 @@ async def refuse_if_alive(
                 f"the master at {url} has a longer log: it ends at {answer['last_index']}, this one's at {end[1]}",
                 hint="recover that master, then join this one to it",
             )
+
+
+def _no_peer_error(answers: Iterable[_Answer], *, has_authorities: bool) -> PistageError:
+    """Return the error for peers of which none sent a report. A refusal says more than an outage, so it wins."""
+    errors = [answer for answer in answers if isinstance(answer, PistageError)]
+    for error in errors:
+        if error.code is not Code.UNAVAILABLE:
+            return error
+    hint = "the cluster must be running for a master to join; check peers"
+    if has_authorities:
+        hint += ", and that all masters have the same cluster_key_file"
+    reasons = "; ".join(error.message for error in errors)
+    return PistageError(Code.UNAVAILABLE, f"none of the peers responds: {reasons}", hint=hint)
+
+
+# --- asking several masters at once -----------------------------------------------------------------------------------
+
+
+def _fetch_all_at(urls: Sequence[str], token: str | None, authorities: str) -> dict[str, _Answer]:
+    """Return each master's response or error by URL. `authorities` gives the CA certificates to trust."""
+    if not urls:  # a single master has no peers
+        return {}
+    return _fetch_all(Client(urls, token, network=SocketNetwork(authorities)), {url: url for url in urls})
+
+
+def _fetch_all(client: Client, urls: Mapping[str, str], *, with_disk_usage: bool = False) -> dict[str, _Answer]:
+    """Request the cluster status from all URLs concurrently, and return each master's response or error.
+
+    The result has the same keys as `urls`. A master that does not respond in time keeps its initial timeout error.
+    """
+    answers: dict[str, _Answer] = dict.fromkeys(urls, PistageError(Code.UNAVAILABLE, "no answer in time"))
+    deadline = time.monotonic() + _PATIENCE_S
+    fetch = functools.partial(_fetch, with_disk_usage=with_disk_usage)
+    with Workers(client) as workers:
+        started = [workers.start(functools.partial(fetch, name, url)) for name, url in urls.items()]
+        for worker in started:
+            # Wait for the workers in turn. Meanwhile, `told_until` yields the (name, answer) pairs that any of the
+            # workers passes to `tell` in `_fetch`.
+            for result in workers.told_until(worker, timeout_s=deadline - time.monotonic()):
+                name, answer = cast("tuple[str, _Answer]", result)
+                answers[name] = answer
+    return answers
+
+
+async def _fetch(name: str, url: str, client: Client, tell: SendResult, *, with_disk_usage: bool) -> None:
+    try:
+        async with client.at(url) as master:
+            tell((name, await master.fetch_cluster(with_disk_usage=with_disk_usage)))
+    except PistageError as error:
+        tell((name, error))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 
 from pistage.cli.screen import stdio, terminal
 from pistage.errors import Code, PistageError
@@ -43,9 +43,7 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
     name is used, such as `CI#4` for `shop/prices/CI#4`.
     """
     parts = what.split("/")
-    # Both lists hold (error, reference, rest). `abbreviations` has the misses for which the master suggested a run.
-    misses = []
-    abbreviations = []
+    misses: list[_Miss] = []
     for count in range(1, len(parts) + 1):
         reference = "/".join(parts[:count])
         rest = "/".join(parts[count:])
@@ -54,34 +52,12 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
         except PistageError as error:
             if error.code != Code.NOT_FOUND:
                 raise
-            misses.append((error, reference, rest))
-            # In shop/prices/CI#9, the prefix `shop` must not be taken for the newest run of a pipeline called `shop`.
-            if error.details.get("candidates") and not _RUN_NUMBER.search(rest):
-                abbreviations.append((error, reference, rest))
-    # Use the longest abbreviation. If there is none, use the last miss, whose error is about the whole argument.
-    missed, reference, rest = abbreviations[-1] if abbreviations else misses[-1]
-    return await client.fetch_run(_only_candidate(missed, reference, is_reading=is_reading)), rest
-
-
-def _only_candidate(error: PistageError, reference: str, *, is_reading: bool) -> str:
-    """Return the id of the run that the user probably meant, given a "run not found" `error`.
-
-    Raise `error` unless it suggests exactly one close match. A command that changes the run asks for confirmation
-    first, because the match may be the wrong run. For example, the intended run may have been deleted, or may exist
-    only on the local cluster.
-    """
-    candidates = cast("list[dict[str, str]]", error.details.get("candidates") or [])
-    if len(candidates) != 1:
-        raise error
-    title = terminal.one_line(candidates[0]["title"])
-    is_numbered = bool(_RUN_NUMBER_AT_END.search(reference))
-    if is_reading:
-        stdio.print_message(f"note: using {title}" if is_numbered else f"note: using the newest run, {title}")
-    else:
-        may_ask = is_numbered and terminal.is_interactive()
-        if not (may_ask and terminal.confirms(f"Do you mean {title}?")):
-            raise error
-    return candidates[0]["id"]
+            misses.append(_Miss(reference, rest, error))
+    abbreviations = [miss for miss in misses if miss.may_be_abbreviation]
+    # Without an abbreviation, use the last miss, whose error is about the whole argument.
+    longest = (abbreviations or misses)[-1]
+    run_id = _only_candidate(longest.error, longest.reference, is_reading=is_reading)
+    return await client.fetch_run(run_id), longest.rest
 
 
 async def find_task(client: Client, what: str, *, is_reading: bool = False) -> tuple[Run, str | None]:
@@ -108,3 +84,37 @@ def unknown_name_error(kind: str, name: str, known: Iterable[str]) -> PistageErr
 def title_of(run: RunHead) -> str:
     """Return the run's title, such as `name#42`."""
     return f"{run['name']}#{run['number']}"
+
+
+class _Miss(NamedTuple):
+    """A prefix of an argument that is not the exact name of a run."""
+
+    reference: str
+    rest: str  # what follows it in the argument
+    error: PistageError  # its `candidates` are the runs that the master suggests
+
+    @property
+    def may_be_abbreviation(self) -> bool:
+        # In shop/prices/CI#9, the prefix `shop` must not be taken for the newest run of a pipeline called `shop`.
+        return bool(self.error.details.get("candidates")) and not _RUN_NUMBER.search(self.rest)
+
+
+def _only_candidate(error: PistageError, reference: str, *, is_reading: bool) -> str:
+    """Return the id of the run that the user probably meant, given a "run not found" `error`.
+
+    Raise `error` unless it suggests exactly one close match. A command that changes the run asks for confirmation
+    first, because the match may be the wrong run. For example, the intended run may have been deleted, or may exist
+    only on the local cluster.
+    """
+    candidates = cast("list[dict[str, str]]", error.details.get("candidates") or [])
+    if len(candidates) != 1:
+        raise error
+    title = terminal.one_line(candidates[0]["title"])
+    is_numbered = bool(_RUN_NUMBER_AT_END.search(reference))
+    if is_reading:
+        stdio.print_message(f"note: using {title}" if is_numbered else f"note: using the newest run, {title}")
+    else:
+        may_ask = is_numbered and terminal.is_interactive()
+        if not (may_ask and terminal.confirms(f"Do you mean {title}?")):
+            raise error
+    return candidates[0]["id"]

@@ -29,6 +29,12 @@ from pistage.config.layers import Config, read_token
 from pistage.core.runtimes import RUNTIMES
 from pistage.errors import Code, PistageError
 
+NEXT_COMMANDS = """in another terminal:
+  pistage run FILE        run a pipeline
+  pistage open            open the web console
+  pistage ps              list runs
+  pistage action ls       list reusable actions
+  pistage --help          everything else"""
 _STOP_CHECK_S = 0.1
 
 
@@ -84,12 +90,13 @@ def dev_verb(
     except ValueError as error:
         raise PistageError(Code.USAGE, f"--bind-paths: {error}") from None
 
-    def choose() -> embedded.RuntimeChoice:
+    def choose_runtime() -> embedded.RuntimeChoice:
         # With `may_wait`, a missing container engine is no error, because the cluster can wait for it.
         return asyncio.run(embedded.choose_runtime(runtime, may_wait=True, open_paths=open_paths, home=home))
 
+    address = embedded.dev_address(listen)
     return signals.run(
-        _dev(home, config, choose, listen=embedded.dev_address(listen), has_demo=demo, is_left=is_left, is_plain=plain)
+        _dev(home, config, choose_runtime, listen=address, has_demo=demo, exits_after_demo=is_left, is_plain=plain)
     )
 
 
@@ -106,48 +113,63 @@ def _spellings(path: str) -> list[str]:
 async def _dev(
     home: LocalDataDir,
     config: Config[ClientConfig],
-    choose: Callable[[], embedded.RuntimeChoice],
+    choose_runtime: Callable[[], embedded.RuntimeChoice],
     *,
     listen: str,
     has_demo: bool,
-    is_left: bool,
+    exits_after_demo: bool,
     is_plain: bool,
 ) -> int:
     """Run the cluster until a signal or a failure stops it, and return the exit code.
 
-    `is_left` is the option --exit: stop after the demo. `choose` selects the runtime once the data directory is locked.
+    `choose_runtime` is called once the data directory is locked.
     """
     configured_token = read_token(config.settings)
-    # The signals and failures that ask for a stop. This is not a threading.Event, because a second signal could arrive
-    # while the first handler holds the event's lock.
-    stops: list[object] = []
-    network = SocketNetwork()
+    stop = _StopRequest()
+    demo_network = SocketNetwork()
 
-    def stop(failure: BaseException) -> None:
-        stops.append(failure)
-        network.cut(failure)  # aborts the demo's requests with this error
+    def on_cluster_failure(failure: BaseException) -> None:
+        stop.is_set = True
+        demo_network.cut(failure)  # aborts the demo's requests with this error
 
     async with AsyncExitStack() as stack:
         await _lock_data_dir(stack, home)
-        choice = choose()
+        choice = choose_runtime()
         # `is_lasting` distinguishes this cluster from one that is started for a single command.
         service = embedded.cluster(home, choice=choice, listen=listen, token=configured_token, is_lasting=True)
-        cluster = stack.enter_context(run_service_in_thread(service, when_failed=stop))
+        cluster = stack.enter_context(run_service_in_thread(service, when_failed=on_cluster_failure))
         _greet(home, cluster, choice, is_demo=has_demo)
-        if not is_left:
+        if not exits_after_demo:
             await _show_link(cluster)
         if has_demo:
-            async with Client((cluster.url,), cluster.token, network=network) as client:
-                code = await _demo(client, is_plain=is_plain)
-            if is_left:
-                return code
+            async with Client((cluster.url,), cluster.token, network=demo_network) as client:
+                exit_code = await _demo(client, is_plain=is_plain)
+            if exits_after_demo:
+                return exit_code
             stdio.print_message(f"pistage dev keeps running at {cluster.url} (Ctrl-C stops it)")
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda number, _: stops.append(number))
-        while not stops:  # Poll, because a signal delivered to another thread does not wake this thread.
-            time.sleep(_STOP_CHECK_S)  # noqa: ASYNC251 - the cluster runs in its own thread
+        stop.wait()  # blocking is fine, because the cluster runs in its own thread
         stdio.print_message("stopping")
     return 0
+
+
+class _StopRequest:
+    """A flag that SIGTERM, SIGINT or a failure of the cluster sets.
+
+    It is not a threading.Event, because a second signal could arrive while the first handler holds the event's lock.
+    """
+
+    def __init__(self) -> None:
+        self.is_set = False
+
+    def wait(self) -> None:
+        """Install the signal handlers, and block until the flag is set."""
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._on_signal)
+        while not self.is_set:  # Poll, because a signal delivered to another thread does not wake this thread.
+            time.sleep(_STOP_CHECK_S)
+
+    def _on_signal(self, _number: int, _frame: object) -> None:
+        self.is_set = True
 
 
 async def _lock_data_dir(stack: AsyncExitStack, home: LocalDataDir) -> None:
@@ -156,7 +178,10 @@ async def _lock_data_dir(stack: AsyncExitStack, home: LocalDataDir) -> None:
     If a read-only command holds the lock, wait for it to exit. Raises PistageError `conflict` if another process
     already runs a cluster with an agent in the directory.
     """
-    while not stack.enter_context(home.lock()):  # gives False if another process has the lock
+    while True:
+        has_lock = stack.enter_context(home.lock())
+        if has_lock:
+            return
         # This waits until the other process has a cluster with an agent, or until it unlocks, which gives None.
         if endpoint := await home.endpoint(needs_agent=True):
             raise PistageError(
@@ -172,8 +197,6 @@ def _greet(home: LocalDataDir, cluster: embedded.Cluster, choice: embedded.Runti
         stdio.print_message(f"note: {choice.note}", fg="yellow", bold=True)
     stdio.print_message(f"the token is in {home.token_file}")
     if not is_demo:
-        from pistage.config.client import ClientConfig
-
         if home.path != ClientConfig().data_dir:
             stdio.print_message(f"for other commands to find it: export PISTAGE_DATA_DIR={shlex.quote(str(home.path))}")
         stdio.print_message(f"{NEXT_COMMANDS}\n{_over_http(cluster.url, home)}")
@@ -188,14 +211,6 @@ async def _show_link(cluster: embedded.Cluster) -> None:
             return
     stdio.print_message(f"open {url}", fg="cyan", bold=True)
     stdio.print_message("  this login link works once, within ten minutes; `pistage open` creates a new one")
-
-
-NEXT_COMMANDS = """in another terminal:
-  pistage run FILE        run a pipeline
-  pistage open            open the web console
-  pistage ps              list runs
-  pistage action ls       list reusable actions
-  pistage --help          everything else"""
 
 
 def _over_http(url: str, home: LocalDataDir) -> str:

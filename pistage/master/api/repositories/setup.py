@@ -1,19 +1,15 @@
 """API routes that add, update, renew and remove repositories.
 
-When a repository is added, its webhook is tested. Until a delivery arrives, the masters also poll the repository. It
-therefore works immediately, even if the Git provider cannot reach the masters.
+A repository is added either by its URL, or by its path at a Git provider ("forge"). The masters learn of its pushes in
+one of three ways:
 
-In this module, `known` is the repository that is already stored under the requested name. A repository's "marks" are
-the lists and flags that keep their stored values if a request omits them, such as `untrusted_branches`. `sent` is the
-request's body. `known.is_lost` means that the repository has disappeared from its stored URL. A "move" gives a stored
-repository a new URL, and `sent.move` is the user's consent to that.
+- They poll it. This is the only way for a repository that is added by URL.
+- The provider is registered as a GitHub App with one webhook (`hook_url`) for all its repositories.
+- The repository gets a webhook of its own, which is tested. Until a delivery arrives, the masters also poll, so the
+  repository works even if the provider cannot reach them.
 
-A branch or repository is "suspended" if, for example, someone else may have taken its name. It then gets no secrets
-until an admin "renews" it.
-
-A provider may be registered as a GitHub App. Its `hook_url` is set if the App has one webhook for all its repositories.
-
-The response, an `AddedRepository`, is a dict. Several helpers each return a part of it, and `put` merges them.
+A request for a name that exists updates that repository. It keeps the stored values of the lists and flags that it
+omits, such as `untrusted_branches`. These settings are called "marks".
 """
 
 from __future__ import annotations
@@ -88,8 +84,8 @@ class RepositoryAddition(Frozen):
     name: str
     owner: str
     known_by: tuple[str, ...]  # other users who created the request's API token, and so count as owners too
-    sent: RepositoryBody
-    known: StoredRepository | None
+    sent: RepositoryBody  # the request's body
+    known: StoredRepository | None  # the repository that is stored under this name, or None if the name is new
     forge_id: str = ""  # the provider's id for the repository at the requested URL
     create_key: str = ""  # identifies a create-only request and its retries; empty for other requests
 
@@ -109,9 +105,12 @@ class RepositoryAddition(Frozen):
         A new URL is allowed only if the user requested a move, or if the repository has disappeared from its old URL.
         Otherwise this raises PistageError `conflict`.
         """
-        if self.known is not None and not (self.sent.move or self.known.is_lost):
+        if self.known is None:
+            return False
+        may_move = self.sent.move or self.known.is_lost
+        if not may_move:
             refuse_other_address(self.name, self.known.settings, settings)
-        return self.known is not None and self.known.settings.url != settings.url
+        return self.known.settings.url != settings.url
 
     @property
     def forks(self) -> ForkRule:
@@ -119,13 +118,13 @@ class RepositoryAddition(Frozen):
         return ForkRule(self.sent.forks or default)
 
     def command_for(self, settings: Repository) -> PutRepository:
-        marked = self.with_marks(settings)
+        repository = self.with_marks(settings)
         return PutRepository(
             id=wire.new_id(),
             project=self.project,
             owner=self.owner,
             name=self.name,
-            repository=marked,
+            repository=repository,
             create_key=self.create_key,
         )
 
@@ -194,26 +193,29 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
                 known=known,
                 create_key=await checked_create_key(self.replica, request, "repository", exists=known is not None),
             )
-            added = await (self._add_by_url(addition) if sent.url else self.add_at_forge(addition))
+            if sent.url:
+                added = await self._add_by_url(addition)
+            else:
+                added = await self.add_at_forge(addition)
             repository = await self._load(project, name)
         if repository is None:
             raise PistageError(Code.NOT_FOUND, "the repository was removed with its project just now")
         settings = repository.settings
-        moved_from = known.settings.url if known and known.settings.url != settings.url else ""
-        # So far, the response has only the webhook's status and the warnings from storing the repository.
-        added |= {
+        poll = await self._poll_and_lint(repository, deadline)
+        response: AddedRepository = {
+            "hook": added["hook"],
+            "warnings": added["warnings"] + await self._setup_warnings(repository, deadline),
             "name": name,
             "url": settings.url,
             "is_new": known is None,
             "forks": settings.forks,
-            "moved_from": moved_from,
+            "moved_from": known.settings.url if known and known.settings.url != settings.url else "",
+            "poll_s": poll_interval_s(settings),
+            "problem": poll.problem,
+            "branch": poll.default_branch,
+            "files": poll.files,
         }
-        added["warnings"] += _status_name_warnings(repository)
-        added |= {"poll_s": poll_interval_s(settings), **await self._poll_and_lint(repository, deadline)}
-        added["warnings"] += await self._checkout_warnings(repository, deadline)
-        async with self.replica.reader.single() as snapshot:
-            added["warnings"] += await unprotected_branches(snapshot, repository, settings.token_branches)
-        return http.answer(added, status=201 if known is None else 200)
+        return http.answer(response, status=201 if known is None else 200)
 
     @Route("DELETE", "/api/v1/repositories/{name}", Permission.ADMIN, By.LEADER, answers={200: RemovedRepository})
     @summary("Remove a repository and its webhook, even if its Git provider does not respond. Its runs remain.")
@@ -236,6 +238,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     @summary("""Renew a suspended branch, or without {"branch"} a suspended repository, so that it gets its secrets,
     environments and identity tokens again.""")
     async def renew(self, request: web.Request) -> web.Response:
+        # A branch or repository is suspended if, for example, someone else may have taken its name.
         project = self.callers.project_of(request)
         name = request.match_info["name"]
         sent = await bodies.read(request, RenewalBody, expected='{"branch": "main"}')
@@ -254,35 +257,12 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         async with self._hooks.alone_with(project, name) as known:
             yield known
 
-    async def _load(self, project: str, name: str) -> StoredRepository | None:
-        async with self.replica.reader.single() as snapshot:
-            return await repository_queries.named(snapshot, project, name)
-
-    async def _add_by_url(self, addition: RepositoryAddition) -> AddedRepository:
-        sent = addition.sent
-        known = addition.known
-        forge_ssl_context(sent.authority)  # raises if the CA certificate is invalid
-        settings = Repository(
-            url=checked_url(sent.url), poll_s=sent.poll_s or POLL_S, forks=addition.forks, authority=sent.authority
-        )
-        login = RepositoryCredentials(username=sent.username, password=sent.password)
-        # Storing a login needs the cluster key, so a new repository without a password stores none. For an existing
-        # repository, even an empty login is stored, because it replaces the previous one.
-        stores_login = bool(sent.password) or (known is not None and self.secrets.has_key)
-        await self._store(addition, settings, login if stores_login else None)
-        warnings = plain_http_warnings(settings.url) if sent.password else []
-        if known is not None:  # a repository that is added by URL is only polled, so remove any earlier webhook
-            warnings = warnings + await self._hooks.remove(known)
-        return {"hook": None, "warnings": warnings}
-
     async def add_at_forge(self, addition: RepositoryAddition) -> AddedRepository:
-        """Store a repository of a Git provider. Call this inside `alone_with`.
+        """Store a repository of a Git provider, and return the `hook` and `warnings` of the response.
 
-        The repository is polled if it has a `poll_s`. Otherwise it uses the webhook of the provider's App if there is
-        one, or else gets its own webhook, which is tested.
+        Call this inside `alone_with`.
         """
         sent = addition.sent
-        known = addition.known
         forge = await self.remotes.load_forge(addition.project, sent.forge)
         path = checked_path(sent.path, forge.settings.kind)
         at_forge = forge.api.repository(path)
@@ -296,59 +276,58 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         # Check first that the command would be accepted. If it were rejected after the webhook has been replaced, the
         # new webhook would have a secret that no master knows.
         self.replica.refuse_unless_possible(addition.command_for(settings))
+
         async with _calling_provider(at_forge):
             access = await at_forge.fetch_access()
         _refuse_if_transferred(addition, path, access, forge.settings.kind)
         warnings = access_warnings(access, addition.with_marks(settings))
         warnings += expiry_warnings(sent.forge, forge.settings, self.replica.now_ms())
         addition = replace(addition, forge_id=access.id)
-        if known is not None and addition.is_other_at(settings.url):
-            warnings += await self._delete_replaced(known, is_asked_for=bool(sent.move), has_new_url=is_move)
-            addition = replace(addition, known=None)
-            known = None
+        if addition.known is not None and addition.is_other_at(settings.url):
+            if not sent.move:
+                raise replaced_error(addition.known)
+            warnings += await self._delete_replaced(addition.known, has_new_url=is_move)
+            addition = replace(addition, known=None)  # from here on, the request adds a new repository
 
-        needs_own_hook = poll_s is None and not forge.settings.hook_url
-        if needs_own_hook:
-            if known is not None and is_move and not known.is_lost:  # remove the webhook at the old URL
-                warnings += await self._hooks.remove(known)
-            own_hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
-            return {"hook": own_hook, "warnings": warnings}
-        app_hook = await self._add_without_own_hook(addition, settings, forge)
-        if known is not None:  # a webhook of its own is no longer needed
-            warnings += await self._hooks.remove(known)
-        return {"hook": app_hook, "warnings": warnings}
+        hook: AddedHook | None = None
+        if poll_s is not None:
+            await self._store(addition, settings, RepositoryCredentials())  # clears an earlier login or webhook secret
+            warnings += await self._remove_old_hook(addition)
+        elif forge.settings.hook_url:
+            hook = await self._add_with_app_hook(addition, settings, forge)
+            warnings += await self._remove_old_hook(addition)
+        else:
+            # At an unchanged URL, the new webhook replaces the old one. After a move, the old one must be removed.
+            if is_move and addition.known is not None and not addition.known.is_lost:
+                warnings += await self._remove_old_hook(addition)
+            hook = await self._add_with_own_hook(addition, settings, at_forge, can_test=access.can_test)
+        return {"hook": hook, "warnings": warnings}
 
-    async def _add_without_own_hook(
+    async def _add_by_url(self, addition: RepositoryAddition) -> AddedRepository:
+        """Store a repository of a plain Git server, and return the `hook` and `warnings` of the response."""
+        sent = addition.sent
+        forge_ssl_context(sent.authority)  # raises if the CA certificate is invalid
+        settings = Repository(
+            url=checked_url(sent.url), poll_s=sent.poll_s or POLL_S, forks=addition.forks, authority=sent.authority
+        )
+        login = RepositoryCredentials(username=sent.username, password=sent.password)
+        # Storing a login needs the cluster key, so a new repository without a password stores none. For an existing
+        # repository, even an empty login is stored, because it replaces the previous one.
+        stores_login = bool(sent.password) or (addition.known is not None and self.secrets.has_key)
+        await self._store(addition, settings, login if stores_login else None)
+        warnings = plain_http_warnings(settings.url) if sent.password else []
+        return {"hook": None, "warnings": warnings + await self._remove_old_hook(addition)}
+
+    async def _add_with_app_hook(
         self, addition: RepositoryAddition, settings: Repository, forge: RegisteredForge
     ) -> AddedHook | None:
-        """Store a repository that is polled or uses its App's webhook. Return that webhook's status, if it is used."""
-        hook = None
-        uses_app_hook = settings.poll_s is None
-        if uses_app_hook:  # adopt the state of the App's webhook, unless this repository has `MISSED` a delivery
-            settings = self._hooks.with_app_hook(settings, forge.settings, addition.known)
-            hook = await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
+        """Store a repository that uses the webhook of its provider's App, and return that webhook's status."""
+        settings = self._hooks.with_app_hook(settings, forge.settings, addition.known)
+        hook = await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
         await self._store(addition, settings, RepositoryCredentials())  # clears an earlier login or webhook secret
         return hook
 
-    async def _delete_replaced(self, known: StoredRepository, *, is_asked_for: bool, has_new_url: bool) -> list[str]:
-        """Delete the stored repository `known`, so that a different repository can be added under its name.
-
-        The deletion ensures that the new repository inherits nothing from the old one. Return warnings for the user.
-
-        Raises PistageError unless the user explicitly requested the replacement (`is_asked_for`).
-        """
-        if not is_asked_for:
-            raise replaced_error(known)
-        # The old repository's webhook can be removed only if that repository is still at its stored URL.
-        is_still_at_old_url = has_new_url and not known.is_lost
-        warnings = await self._hooks.remove(known) if is_still_at_old_url else []
-        await self.replica.propose(DeleteRepository(project=known.project, name=known.name))
-        return [
-            *warnings,
-            "the Git provider reports a different repository: the secrets of the previous one are suspended",
-        ]
-
-    async def _add_with_hook(
+    async def _add_with_own_hook(
         self, addition: RepositoryAddition, settings: Repository, at_forge: ForgeRepository, *, can_test: bool
     ) -> AddedHook:
         """Create the repository's own webhook with a new secret, store the repository, and test the webhook."""
@@ -364,8 +343,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         async with _calling_provider(at_forge):
             hook_id, hook_status = await hook.make(secret)
         credentials = RepositoryCredentials(hook_secret=secret)
-        hooked = replace(settings, hook_id=hook_id)
-        polled_until_first_delivery = hooks.unconfirmed(hooked)
+        with_hook = replace(settings, hook_id=hook_id)
+        polled_until_first_delivery = hooks.unconfirmed(with_hook)
         repository_id = await self._store(addition, polled_until_first_delivery, credentials)
         hook_status = await hooks.test(
             NewHook(hook=hook, id=hook_id, shown=hook_status, can_test=can_test, repository_id=repository_id)
@@ -373,8 +352,26 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         # A delivery normally marks the webhook as confirmed. If some master is too old for webhook states, store the
         # settings again instead, without the polling that `unconfirmed` added.
         if hook_status["has_arrived"] and not hooks.has_states:
-            await self._store(addition, hooked, credentials=None)
+            await self._store(addition, with_hook, credentials=None)
         return hook_status
+
+    async def _remove_old_hook(self, addition: RepositoryAddition) -> list[str]:
+        """Remove the webhook that the repository had before this request, if any. Return a warning if that fails."""
+        return [] if addition.known is None else await self._hooks.remove(addition.known)
+
+    async def _delete_replaced(self, known: StoredRepository, *, has_new_url: bool) -> list[str]:
+        """Delete a stored repository, so that the different one that takes its name inherits nothing from it.
+
+        Return warnings for the user.
+        """
+        # The old repository's webhook can be removed only if that repository is still at its stored URL.
+        is_still_at_old_url = has_new_url and not known.is_lost
+        warnings = await self._hooks.remove(known) if is_still_at_old_url else []
+        await self.replica.propose(DeleteRepository(project=known.project, name=known.name))
+        return [
+            *warnings,
+            "the Git provider reports a different repository: the secrets of the previous one are suspended",
+        ]
 
     async def _store(
         self, addition: RepositoryAddition, settings: Repository, credentials: RepositoryCredentials | None
@@ -389,6 +386,18 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         command = replace(command, is_move=addition.is_move_to(settings), forge_id=forge_id, known_by=addition.known_by)
         stored = await self._hooks.store(command, credentials)  # encrypts the credentials, and proposes the command
         return str(stored["id"])
+
+    async def _load(self, project: str, name: str) -> StoredRepository | None:
+        async with self.replica.reader.single() as snapshot:
+            return await repository_queries.named(snapshot, project, name)
+
+    async def _setup_warnings(self, repository: StoredRepository, deadline: float) -> list[str]:
+        """Return the warnings about a stored repository's commit statuses, checkouts and unprotected branches."""
+        warnings = _status_name_warnings(repository)
+        warnings += await self._checkout_warnings(repository, deadline)
+        async with self.replica.reader.single() as snapshot:
+            warnings += await unprotected_branches(snapshot, repository, repository.settings.token_branches)
+        return warnings
 
     async def _checkout_warnings(self, repository: StoredRepository, deadline: float) -> list[str]:
         """Check that agents could get credentials to clone a repository in a strict project, and return a warning if
@@ -408,24 +417,23 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             return [f"checkouts will fail: {refusal.message}"]
         return []
 
-    async def _poll_and_lint(self, repository: StoredRepository, deadline: float) -> AddedRepository:
+    async def _poll_and_lint(self, repository: StoredRepository, deadline: float) -> _PollResult:
         """Poll a repository, and lint the pipeline files on its default branch."""
         try:
             async with asyncio.timeout_at(deadline):
                 commit = await self.watcher.look_now(repository.id)
         except TimeoutError:
-            return {"problem": "this continues in the background; see pistage repo show", "branch": None, "files": []}
+            return _PollResult(problem="this continues in the background; see pistage repo show")
         except PistageError as error:
-            return {"problem": str(error), "branch": None, "files": []}
+            return _PollResult(problem=str(error))
         if commit is None:
-            return {"problem": "", "branch": None, "files": []}
+            return _PollResult()
         files: list[LintedFile] = []
         for path in commit.pipelines:
-            found = await lint_file(
-                self.planner, replace(commit, git=replace(commit.git, file=path)), repository.project
-            )
-            files.append({"path": path, "findings": [finding_view(one) for one in found.findings]})
-        return {"problem": "", "branch": commit.git.default_branch, "files": files}
+            commit_for_file = replace(commit, git=replace(commit.git, file=path))
+            linted = await lint_file(self.planner, commit_for_file, repository.project)
+            files.append({"path": path, "findings": [finding_view(finding) for finding in linted.findings]})
+        return _PollResult(default_branch=commit.git.default_branch, files=files)
 
 
 async def read_repository_body(request: web.Request) -> RepositoryBody:
@@ -434,6 +442,30 @@ async def read_repository_body(request: web.Request) -> RepositoryBody:
     _refuse_bad_source(sent)
     refuse_bad_marks(sent)
     return sent
+
+
+def refuse_bad_marks(sent: RepositoryBody) -> None:
+    """Raise PistageError `invalid` for a bad pattern or permission, or a setting that needs a Git provider."""
+    for key in _REF_PATTERN_KEYS:
+        for pattern in getattr(sent, key) or ():
+            if not is_ref_pattern(pattern):
+                raise PistageError(Code.INVALID, f"{key}: {pattern[:100]!r} is not a valid pattern", hint=REF_PATTERNS)
+    if unknown_permissions := set(sent.token_write or ()) - set(TOKEN_PERMISSIONS):
+        name = next(iter(unknown_permissions))
+        hint = f"the permissions are {', '.join(TOKEN_PERMISSIONS)}"
+        raise PistageError(Code.INVALID, f"token_write: there is no permission {name[:100]!r}", hint=hint)
+    if sent.reuse_merged and not sent.forge:
+        message = "reuse_merged: only a Git provider reports which pull requests were merged"
+        raise PistageError(Code.INVALID, message, hint="add the repository as PROVIDER/OWNER/NAME instead of by URL")
+    if sent.comments and not sent.forge:
+        message = "comments: only a Git provider has pull requests"
+        raise PistageError(Code.INVALID, message, hint="add the repository as PROVIDER/OWNER/NAME instead of by URL")
+    if sent.untrusted_authors and not sent.forge:
+        raise PistageError(
+            Code.INVALID,
+            "untrusted_authors: only a Git provider reports who pushed",
+            hint="use untrusted_branches instead",
+        )
 
 
 def with_requested_marks(settings: Repository, known: Repository, sent: RepositoryBody) -> Repository:
@@ -461,6 +493,14 @@ def access_warnings(access: ForgeAccess, settings: Repository) -> list[str]:
         return permission_warnings(access.permissions, settings)
     warnings = [] if access.may_post else ["the Git provider's token has no write access, so commits get no statuses"]
     return [*warnings, access.warning] if access.warning else warnings
+
+
+class _PollResult(Frozen):
+    """What the masters found when they polled a repository that was just added or updated."""
+
+    problem: str = ""  # why it could not be read
+    default_branch: str | None = None  # None if it is empty or was not read
+    files: list[LintedFile] = field(default_factory=list)
 
 
 @asynccontextmanager
@@ -497,30 +537,6 @@ def _status_name_warnings(repository: StoredRepository) -> list[str]:
         return []
     context = in_scope("Pistage/ci", repository.status_scope)
     return [f"it was already added elsewhere, so its commit statuses get distinct names: {context} for ci.yaml"]
-
-
-def refuse_bad_marks(sent: RepositoryBody) -> None:
-    """Raise PistageError `invalid` for a bad pattern or permission, or a setting that needs a Git provider."""
-    for key in _REF_PATTERN_KEYS:
-        for pattern in getattr(sent, key) or ():
-            if not is_ref_pattern(pattern):
-                raise PistageError(Code.INVALID, f"{key}: {pattern[:100]!r} is not a valid pattern", hint=REF_PATTERNS)
-    if unknown_permissions := set(sent.token_write or ()) - set(TOKEN_PERMISSIONS):
-        name = next(iter(unknown_permissions))
-        hint = f"the permissions are {', '.join(TOKEN_PERMISSIONS)}"
-        raise PistageError(Code.INVALID, f"token_write: there is no permission {name[:100]!r}", hint=hint)
-    if sent.reuse_merged and not sent.forge:
-        message = "reuse_merged: only a Git provider reports which pull requests were merged"
-        raise PistageError(Code.INVALID, message, hint="add the repository as PROVIDER/OWNER/NAME instead of by URL")
-    if sent.comments and not sent.forge:
-        message = "comments: only a Git provider has pull requests"
-        raise PistageError(Code.INVALID, message, hint="add the repository as PROVIDER/OWNER/NAME instead of by URL")
-    if sent.untrusted_authors and not sent.forge:
-        raise PistageError(
-            Code.INVALID,
-            "untrusted_authors: only a Git provider reports who pushed",
-            hint="use untrusted_branches instead",
-        )
 
 
 def _refuse_bad_source(sent: RepositoryBody) -> None:

@@ -9,5 +9,7 @@ through `masked_events`. Progress is journaled, so a restarted agent can resume 
 `step_commands` builds them from `env_vars` and `step_defaults`, and `command_runner` runs them. These modules share
 `step_progress`. Output passes through `step_logs`, `log_filters` and `log_streams`.
 
+When a paused step is resumed, `workspace_edits` finds the user's changes to the working tree.
+
 See docs/internals/decisions/0008-leases-and-the-agents-journal.md.
 """

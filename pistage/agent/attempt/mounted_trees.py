@@ -2,7 +2,13 @@
 
 A bundle is an artifact or cache as the masters store it, and a tree is a bundle that the agent has unpacked once for
 all attempts. The workspace is an overlay whose lower layer holds the trees, so "mounting" a tree moves its directories
-into the workspace. `or_copied` suppresses the errors of mounting, and the caller then falls back to a copy.
+into the workspace.
+
+1. `prepare` mounts the overlay, if a bundle is likely to use it.
+2. `wants_artifact` and `wants_cache` tell whether a bundle is worth mounting, and `provide` then mounts its tree.
+3. `close` discards the overlay.
+
+Mounting is only an optimization. `or_copied` therefore suppresses its errors, and the caller falls back to a copy.
 
 See docs/internals/decisions/0039-copy-on-write-workspaces.md.
 """
@@ -59,59 +65,27 @@ class MountedTrees:
         self._transfers = transfers
         self._trees = trees
         self._overlay: WorkspaceOverlay | None = None
-        self._target = Path()
-        self._artifacts: set[str] = set()  # the bundles that are worth mounting
-        self._moved: set[UnpackedTree] = set()  # the trees that have been renamed into the workspace
+        self._mount_point = Path()  # the workspace's directory on this machine
+        self._artifacts_to_mount: set[str] = set()  # their bundles
+        self._mounted_trees: set[UnpackedTree] = set()  # each can be moved into the workspace only once
         self._lock = asyncio.Lock()
 
     async def prepare(self) -> None:
         """Mount the workspace if a tree is likely to use it. Call this before any container has the workspace."""
         check_workspace_mount(self._entry)  # raises if a restart has unmounted what this attempt had mounted
-        task = self._entry.assign.task
         trees = self._trees
-        if trees is None or not trees.is_enabled:
+        if trees is None or not trees.is_enabled or not self._can_use_overlay():
             return
-        if self._entry.is_inherited:  # the attempt began before the agent restarted
-            return
-        if not task.shares_workspace:  # its containers have no common /workspace to mount
-            return
-        has_cache = any(step.cache and trees.was_used(step.cache.key) for step in task.steps())
+        has_cache = any(step.cache and trees.was_used(step.cache.key) for step in self._entry.assign.task.steps())
         if not (has_cache or self._entry.assign.files):
-            return
-        # A task with a private Docker engine, or with its own mounts inside the workspace, always gets copies.
-        if task.needs_engine or mounted_directories(task):
             return
         if isinstance(self._executor, WorkspaceHost):
             with or_copied(self._entry.attempt_id):
                 await self._choose_artifacts(trees)
-                if has_cache or self._artifacts:
+                if has_cache or self._artifacts_to_mount:
                     await run_in_thread(self._mount, trees, await _mount_target(self._executor))
         if self._overlay is not None:
-            self._entry.write(WORKSPACE_MOUNT, str(self._target))
-
-    async def _choose_artifacts(self, trees: UnpackedTrees) -> None:
-        """Select the received artifacts that are worth mounting.
-
-        Small artifacts are always copied. A large artifact with `touch: false` keeps its modification times, so it is
-        always mounted. Other large artifacts need a new modification time on every file, which makes mounting slower.
-        They are mounted only if their files are large on average, and the agent has received them before.
-        """
-        await self._transfers.prefetch(artifact_bundles(self._entry.assign.files))
-        for bundle in {one.bundle for one in self._entry.assign.files if _is_artifact(one)}:
-            root = await self._transfers.read_root(bundle, is_kept=True)
-            if not _is_large(root):
-                continue
-            if root.keeps_times:
-                self._artifacts.add(bundle)
-                trees.note_use(bundle)
-            elif _has_large_files(root):
-                if trees.was_used(bundle):
-                    self._artifacts.add(bundle)
-                trees.note_use(bundle)
-
-    def _mount(self, trees: UnpackedTrees, target: Path) -> None:
-        self._overlay = WorkspaceOverlay(trees.lower, trees.attempts / self._entry.attempt_id, target)
-        self._target = target
+            self._entry.write(WORKSPACE_MOUNT, str(self._mount_point))
 
     def note_cache(self, key: str, stored: StoredBundle) -> None:
         """Record a cache in the workspace, so that it is mounted when it is used again."""
@@ -123,7 +97,7 @@ class MountedTrees:
         return self._overlay is not None and self._trees is not None and self._trees.was_used(bundle)
 
     def wants_artifact(self, bundle: str) -> bool:
-        return self._overlay is not None and bundle in self._artifacts
+        return self._overlay is not None and bundle in self._artifacts_to_mount
 
     async def provide(
         self,
@@ -156,46 +130,27 @@ class MountedTrees:
                 return None
             with or_copied(self._entry.attempt_id):
                 root = await self._transfers.read_root(bundle, is_kept=True)
-                owner = await self._probe(files, top)
+                await _check_container_sees(overlay, files, top)
+                owner = await _owner_of_new_files(overlay, files, top)
                 key = (bundle, place, self._entry.assign.is_trusted)
                 size = root.size + root.files * BYTES_PER_FILE  # the disk space, with the overhead of each file
                 tree = await self._trees.hold(self._entry.attempt_id, key, unpack, top=top, owner=owner, size=size)
-                if tree in self._moved:
+                if tree in self._mounted_trees:
                     raise UnmountableError("the task has received them before")
                 try:
                     _check_age(tree, before_s)
-                    moves = await _plan(overlay, tree, files)
+                    moves = await _plan_moves(overlay, tree, files)
                 except Exception:
                     await self._trees.release_unused(self._entry.attempt_id, tree)
                     raise
                 if before_move is not None:
                     await before_move(tree)
-                self._moved.add(tree)
+                self._mounted_trees.add(tree)
                 new_mtime_ns = None if root.keeps_times else mtime_ns
                 await run_in_thread(overlay.move_in, tree, moves, new_mtime_ns, offsets_ns)
                 log.info("attempt=%s tree=%s was mounted", self._entry.attempt_id, tree.directory.name)
                 return tree, moves
         return None
-
-    async def _probe(self, files: FileTree, top: str) -> tuple[int, int]:
-        """Return the user id and group id that a new file in the container gets.
-
-        Raises OSError if the container does not see the overlay.
-        """
-        assert self._overlay is not None, "the workspace is mounted"
-        found = await files.look_at([top])
-        inode_numbers = [one.inode.number if one.inode else None for one in found]
-        if inode_numbers != [self._overlay.inode_number()]:
-            raise OSError("the container has another workspace")
-        # Create a marker directory through the container. Removing it through the overlay returns its owner.
-        name = f".pistage-{secrets.token_hex(8)}"
-        try:
-            await files.write([BundleEntry(path=f"{top}/{name}".lstrip("/"), kind=FileKind.DIRECTORY)], no_contents())
-        except BaseException:
-            with suppress(OSError):
-                self._overlay.remove_marker(name)
-            raise
-        return await run_in_thread(self._overlay.remove_marker, name)
 
     async def close(self) -> None:
         """Discard the workspace. Call this after the executor has closed."""
@@ -205,6 +160,60 @@ class MountedTrees:
                 await run_in_thread(overlay.close)
             if self._trees is not None:
                 await self._trees.release(self._entry.attempt_id)
+
+    def _can_use_overlay(self) -> bool:
+        task = self._entry.assign.task
+        if self._entry.is_inherited:  # the attempt began before the agent restarted
+            return False
+        if not task.shares_workspace:  # its containers have no common /workspace to mount
+            return False
+        # A task with a private Docker engine, or with its own mounts inside the workspace, always gets copies.
+        return not (task.needs_engine or mounted_directories(task))
+
+    async def _choose_artifacts(self, trees: UnpackedTrees) -> None:
+        """Select the received artifacts that are worth mounting.
+
+        Small artifacts are always copied. A large artifact with `touch: false` keeps its modification times, so it is
+        always mounted. Other large artifacts need a new modification time on every file, which makes mounting slower.
+        They are mounted only if their files are large on average, and the agent has received them before.
+        """
+        await self._transfers.prefetch(artifact_bundles(self._entry.assign.files))
+        for bundle in {one.bundle for one in self._entry.assign.files if _is_artifact(one)}:
+            root = await self._transfers.read_root(bundle, is_kept=True)
+            if not _is_large(root):
+                continue
+            if root.keeps_times:
+                self._artifacts_to_mount.add(bundle)
+                trees.note_use(bundle)
+            elif _has_large_files(root):
+                if trees.was_used(bundle):
+                    self._artifacts_to_mount.add(bundle)
+                trees.note_use(bundle)
+
+    def _mount(self, trees: UnpackedTrees, target: Path) -> None:
+        self._overlay = WorkspaceOverlay(trees.lower, trees.attempts / self._entry.attempt_id, target)
+        self._mount_point = target
+
+
+async def _check_container_sees(overlay: WorkspaceOverlay, files: FileTree, top: str) -> None:
+    """Raise OSError unless the container's directory `top` is the overlay."""
+    entries = await files.look_at([top])
+    inode_numbers = [entry.inode.number if entry.inode else None for entry in entries]
+    if inode_numbers != [overlay.inode_number()]:
+        raise OSError("the container has another workspace")
+
+
+async def _owner_of_new_files(overlay: WorkspaceOverlay, files: FileTree, top: str) -> tuple[int, int]:
+    """Return the user id and group id that a new file in the container gets."""
+    # Create a marker directory through the container. Removing it through the overlay returns its owner.
+    name = f".pistage-{secrets.token_hex(8)}"
+    try:
+        await files.write([BundleEntry(path=f"{top}/{name}".lstrip("/"), kind=FileKind.DIRECTORY)], no_contents())
+    except BaseException:
+        with suppress(OSError):
+            overlay.remove_marker(name)
+        raise
+    return await run_in_thread(overlay.remove_marker, name)
 
 
 async def _mount_target(executor: WorkspaceHost) -> Path:
@@ -222,7 +231,7 @@ def _check_age(tree: UnpackedTree, before_s: int | None) -> None:
         raise UnmountableError("they were unpacked for a later task, and are too new for this one")
 
 
-async def _plan(overlay: WorkspaceOverlay, tree: UnpackedTree, files: FileTree) -> TreeMoves:
+async def _plan_moves(overlay: WorkspaceOverlay, tree: UnpackedTree, files: FileTree) -> TreeMoves:
     """Plan the renames of `tree`, and check that the container sees the same inodes at the paths that already exist."""
     moves = await run_in_thread(overlay.plan, tree)
     expected = {tree.prefix + path: inode for path, inode in moves.existing.items()}

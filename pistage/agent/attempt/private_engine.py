@@ -1,12 +1,12 @@
 """Starts and stops the private engine of one attempt, or borrows a warm builder for it.
 
-A private engine is the container engine that a task with `build` steps or `docker: true` uses. A warm builder is such
-an engine that keeps running between attempts. The gateway is the agent's HTTP server through which an engine pulls and
-pushes images.
+A private engine is the container engine that a task with `build` steps or `docker: true` uses. It is one of two kinds:
 
-The task has its own engine if one of its containers is an engine, which `private_engine.engine_of` returns. (That name
-refers to the imported module of the runtimes.) Otherwise it borrows a builder, which the runtime treats as a separate
-attempt, with its own executor and gateway.
+- The task's own engine is one of the attempt's containers, and ends with the attempt.
+- A warm builder keeps running between attempts, and a `BuilderLoan` borrows it. The runtime treats it as a separate
+  attempt, with its own executor.
+
+The engine pulls and pushes images through a gateway, which is an HTTP server of the agent.
 
 An executor is a runtime's object for one attempt. `EngineHost`, `GatewayHost` and `BuilderClient` are its optional
 abilities: to start an engine, to provide a gateway, and to use a builder.
@@ -25,7 +25,6 @@ from pistage.agent.attempt.builders import BuilderClient, WarmBuilders, builder_
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.step_defaults import AttemptDefaults
 from pistage.agent.journal.entries import JournalEntry
-from pistage.agent.runtimes.common import private_engine
 from pistage.agent.runtimes.common.contract import (
     EngineContainer,
     EngineHost,
@@ -35,6 +34,7 @@ from pistage.agent.runtimes.common.contract import (
     refused,
 )
 from pistage.agent.runtimes.common.output_tail import OutputTail
+from pistage.agent.runtimes.common.private_engine import CLEAR, engine_command, engine_of
 from pistage.background import running
 from pistage.core.attempt_events import Finished
 from pistage.core.model import Result, State
@@ -72,8 +72,9 @@ class AttemptEngine:
         self._executor = executor
         self._defaults = defaults
         self.builds = builds
-        self._ready: EngineContainer | None = None
-        self._started: asyncio.Queue[RunningCommand] = asyncio.Queue(1)  # the engine starts once
+        self._engine: EngineContainer | None = None  # set once it is ready
+        # Passes the process of the task's own engine from `start` to `followed`.
+        self._engine_process: asyncio.Queue[RunningCommand] = asyncio.Queue(1)
         self._gateway: AttemptGateway | None = None
         self._has_gateway = asyncio.Event()
 
@@ -84,12 +85,12 @@ class AttemptEngine:
         The log must be read because that is how the runtime detects that the engine has exited.
         """
 
-        async def read() -> None:
+        async def read_log() -> None:
             with suppress(ExecutionError):
-                engine_process = await self._started.get()
+                engine_process = await self._engine_process.get()
                 await engine_process.ended(OutputTail())
 
-        async def serve() -> None:
+        async def serve_gateway() -> None:
             await self._has_gateway.wait()
             assert self._gateway is not None
             await self._gateway.serve()
@@ -97,17 +98,13 @@ class AttemptEngine:
         if not self._assign.task.needs_engine:
             yield
             return
-        async with running(read(), serve()):
+        async with running(read_log(), serve_gateway()):
             yield
 
     async def prepare(self) -> None:
         """Choose the attempt's builder, if any. Call this before a container is created. Raises ExecutionError."""
         if self._loan is not None:
             await self._loan.begin(self._executor, self._default_env())
-
-    def _default_env(self) -> dict[str, str]:
-        """Return the agent's default variables for steps, such as its proxy settings, with none overridden."""
-        return self._defaults.under(own={}, files={})  # the arguments would take precedence over the defaults
 
     async def start(self, *, is_new: bool) -> None:
         """Start the engine, and wait until it is ready. Raises ExecutionError on failure.
@@ -116,33 +113,26 @@ class AttemptEngine:
         """
         task = self._assign.task
         builder = self._loan.builder if self._loan else None
-        if not isinstance(self._executor, EngineHost) or not (builder or private_engine.engine_of(task)):
+        if not isinstance(self._executor, EngineHost) or not (builder or engine_of(task)):
             raise refused("this agent's runtime cannot start a private engine for `build` or `docker: true`")
-        command = private_engine.engine_command(task, self._default_env())
+        command = engine_command(task, self._default_env())
         command = replace(command, has_secrets=bool(self._defaults.secrets), is_resumed=not is_new)
         engine = builder.engine if builder else self._executor.private_engine()
         try:
             if builder:
                 await builder.start(command)
             else:
-                await engine.start(command, self._started.put_nowait)
+                await engine.start(command, self._engine_process.put_nowait)
         except ExecutionError as failure:
-            # If the image is usable, the pipeline is not at fault, so the attempt counts as lost.
-            is_lost = failure.failure is FailureClass.FAILURE and await _has_dockerd(engine)
-            raise ExecutionError(
-                FailureClass.LOST if is_lost else failure.failure, _about_engine(failure.reason)
-            ) from None
-        self._ready = engine
+            raise await _start_error(engine, failure) from None
+        self._engine = engine
         if isinstance(self._executor, GatewayHost):
-            self._gateway = self._executor.gateway()
+            gateway = self._executor.gateway()
             if builder is not None:
                 # The attempt serves its own gateway even with a builder. `start` is the function with which a gateway
                 # runs programs in its engine, so it is taken from the builder's gateway.
-                self._gateway.start = builder.gateway.start
-            if self.builds is not None:
-                self.builds.connect(self._gateway)
-            self._has_gateway.set()
-            await self._gateway.connect()
+                gateway.start = builder.gateway.start
+            await self._connect_gateway(gateway)
 
     async def before_step(self, step: Step, options: BuildOptions | None) -> None:
         """Prepare the gateway for a step. Call `after_step` in any case. Raises ExecutionError on failure."""
@@ -176,15 +166,15 @@ class AttemptEngine:
 
         If the engine's storage is kept as a layer cache, also remove the containers and volumes that the steps created.
         """
-        if self._ready is None or is_lost:
+        if self._engine is None or is_lost:
             return ()
         with suppress(ExecutionError, TimeoutError):
             async with asyncio.timeout(_CHECK_TIMEOUT_S):
                 # An engine that has exited has a complaint: a message with the end of its log.
-                if (complaint := await self._ready.complaint()) is not None:
+                if (complaint := await self._engine.complaint()) is not None:
                     return (_about_engine(complaint),)
                 if self._assign.task.has_docker and self._assign.layer_cache:
-                    await self._ready.check("clear", private_engine.CLEAR, OutputTail())
+                    await self._engine.check("clear", CLEAR, OutputTail())
         return ()
 
     async def kill_builder(self) -> None:
@@ -202,6 +192,17 @@ class AttemptEngine:
             has_no_cached_login = self._gateway is not None and not self._gateway.has_lent_login
             await self._loan.end(may_stay=has_succeeded and has_no_cached_login)
 
+    def _default_env(self) -> dict[str, str]:
+        """Return the agent's default variables for steps, such as its proxy settings, with none overridden."""
+        return self._defaults.under(own={}, files={})  # the arguments would take precedence over the defaults
+
+    async def _connect_gateway(self, gateway: AttemptGateway) -> None:
+        self._gateway = gateway
+        if self.builds is not None:
+            self.builds.connect(gateway)
+        self._has_gateway.set()  # lets `followed` serve it
+        await gateway.connect()
+
 
 class BuilderLoan:
     """One attempt's use of a warm builder. `entry` is the agent's record of the attempt, which survives a restart."""
@@ -217,7 +218,8 @@ class BuilderLoan:
     async def begin(self, executor: Executor, env: Mapping[str, str]) -> None:
         """Borrow a builder that runs with the environment variables `env`, unless the task has its own engine."""
         assign = self._entry.assign
-        if private_engine.engine_of(assign.task) or not isinstance(executor, BuilderClient):
+        has_own_engine = bool(engine_of(assign.task))
+        if has_own_engine or not isinstance(executor, BuilderClient):
             # An idle builder may still hold the task's layer cache, which the task's own engine needs.
             await self._builders.free_cache(assign)
             return
@@ -239,6 +241,13 @@ class BuilderLoan:
             builder, self.builder = self.builder, None
             if builder is not None:
                 await self._builders.release(builder, self._entry, may_stay=may_stay and self.is_reusable)
+
+
+async def _start_error(engine: EngineContainer, error: ExecutionError) -> ExecutionError:
+    """Return the error to report for an engine that did not start."""
+    # If the image is usable, the pipeline is not at fault, so the attempt counts as lost.
+    is_lost = error.failure is FailureClass.FAILURE and await _has_dockerd(engine)
+    return ExecutionError(FailureClass.LOST if is_lost else error.failure, _about_engine(error.reason))
 
 
 async def _has_dockerd(engine: EngineContainer) -> bool:

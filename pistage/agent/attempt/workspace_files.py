@@ -1,6 +1,14 @@
 """Uploads the artifacts of an attempt, and has the module `received_files` restore the artifacts that it needs.
 
-A checkpoint is an artifact that is also uploaded periodically while the steps run, so that a later attempt can resume.
+An artifact is uploaded at up to three points:
+
+- While the steps run (`checkpoints`), if it has the key `every`. Such an upload is a "checkpoint", from which a later
+  attempt can resume.
+- After a step (`store_at_step`), if it names that step.
+- At the end of the task (`store`), if it names no step.
+
+The last two upload the artifact's final version, which must be complete. A checkpoint may be empty, or omit files that
+keep changing. A task that is stopped on request also gets a last checkpoint.
 """
 
 from __future__ import annotations
@@ -15,7 +23,7 @@ from typing import Any, Final
 
 from pistage.agent.attempt import results
 from pistage.agent.attempt.cancellation import Cases, StopController, StoppedError
-from pistage.agent.attempt.changing_files import store_when_stable
+from pistage.agent.attempt.changing_files import Settle, store_when_stable
 from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.mounted_trees import MountedTrees
 from pistage.agent.attempt.received_files import ReceivedFiles, has_opened_artifacts
@@ -45,11 +53,10 @@ _LAST_CHECKPOINT_S: Final = 10.0  # minimum time for the final checkpoint of a s
 
 
 class WorkspaceFiles:
-    """Downloads the artifacts that one attempt needs into its workspace, and uploads the artifacts and checkpoints that
-    it produces.
+    """Transfers the artifacts of one attempt to and from its workspace.
 
-    The callback `report` sends an event to the masters. `grace_s` is the time allowed for uploads after the attempt was
-    requested to end early. `brake` signals such a stop, and `remarks` collects the attempt's warnings.
+    The callback `report` sends an event to the masters. `brake` signals a stop, which is a request to end the attempt
+    early, and `grace_s` is the time allowed for uploads after a stop. `remarks` collects the attempt's warnings.
     """
 
     def __init__(
@@ -74,9 +81,9 @@ class WorkspaceFiles:
         self._is_given_up = False
         # The timeout of the current upload of an attempt that did not succeed. `give_up` makes it expire at once.
         self._upload_timeout: asyncio.Timeout | None = None
-        self._seen: dict[str, Sequence[BundleEntry]] = {}  # each artifact's entries when it was last stored
+        self._stored_entries: dict[str, Sequence[BundleEntry]] = {}  # each artifact's entries at its last upload
         # File sizes in each artifact's last checkpoint, even of an earlier attempt.
-        self._sizes: dict[str, dict[str, int]] = {}
+        self._checkpoint_sizes: dict[str, dict[str, int]] = {}
 
     def give_up(self) -> None:
         """Stop uploading this attempt's artifacts and checkpoints, because another attempt of the same task may already
@@ -101,28 +108,14 @@ class WorkspaceFiles:
             if artifact.is_resumed and artifact.every_s is not None:
                 tree = await self._executor.workspace()
                 found = await tree.find(Selection(artifact.paths, artifact.exclude))
-                self._sizes[artifact.name] = {entry.path: entry.size for entry in found.entries}
-
-    # --- artifacts ------------------------------------------------------------------------------------------
+                self._checkpoint_sizes[artifact.name] = {entry.path: entry.size for entry in found.entries}
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[None]:
-        """Upload the task's checkpoints periodically for the duration of an `async with` statement.
-
-        A checkpoint is an artifact with the key `every`. Run the task's steps inside the statement.
-        """
-        repeated = [artifact for artifact in self._assign.task.artifacts if artifact.every_s is not None]
-        async with running(*(self._store_again_and_again(artifact) for artifact in repeated)):
+        """Upload the task's checkpoints periodically while the `async with` block runs the task's steps."""
+        artifacts = [artifact for artifact in self._assign.task.artifacts if artifact.every_s is not None]
+        async with running(*(self._store_periodically(artifact) for artifact in artifacts)):
             yield
-
-    async def _store_again_and_again(self, artifact: Artifact) -> None:
-        assert artifact.every_s is not None, "only checkpoints are stored repeatedly"
-        while not self._is_given_up:
-            await asyncio.sleep(artifact.every_s)
-            try:
-                await self._store(artifact, is_last=False)
-            except ExecutionError as error:
-                self._warnings.add(f"artifact {artifact.name} was not stored while steps ran: {error.reason}")
 
     async def store(self, result: Result) -> Result:
         """Store the task's artifacts. Which ones are stored depends on whether `result` is a success.
@@ -130,20 +123,13 @@ class WorkspaceFiles:
         Return the attempt's final result, which is a failure if a required upload fails.
         """
         if result.state is State.SUCCEEDED:
-            due = [artifact for artifact in self._unstored() if artifact.when is not KeepWhen.FAILURE]
             try:
-                if due:  # without uploads, a stop that arrives now must not change the result
-                    async with self._stops.scope():
-                        for artifact in due:
-                            await self._store(artifact, is_last=True)
-                return result
-            except ExecutionError as error:  # `artifact` is the one whose upload failed
-                return results.failed(error.failure, f"artifact {artifact.name}: {error.reason}")
+                return await self._store_after_success(result)
             except StoppedError as stopped:
                 assert stopped.stop is not None, "there is no deadline"
                 result = stopped.stop.result()
-        # The attempt has not succeeded, or was stopped during the uploads above.
-        if any(isinstance(event, StepStarted) for event in self._entry.events):
+        has_step_started = any(isinstance(event, StepStarted) for event in self._entry.events)
+        if has_step_started:
             await self._store_after_failure(result)
         return result
 
@@ -171,6 +157,69 @@ class WorkspaceFiles:
                     self._warnings.add(f"artifact {artifact.name} was not stored: {error.reason}")
         return result
 
+    async def _store_periodically(self, artifact: Artifact) -> None:
+        assert artifact.every_s is not None, "only checkpoints are stored repeatedly"
+        while not self._is_given_up:
+            await asyncio.sleep(artifact.every_s)
+            try:
+                await self._store(artifact, is_last=False)
+            except ExecutionError as error:
+                self._warnings.add(f"artifact {artifact.name} was not stored while steps ran: {error.reason}")
+
+    async def _store_after_success(self, result: Result) -> Result:
+        """Return `result`, or a failure if an upload fails. Raises StoppedError if the attempt is stopped meanwhile."""
+        due = [artifact for artifact in self._unstored() if artifact.when is not KeepWhen.FAILURE]
+        if not due:  # without uploads, a stop that arrives now must not change the result
+            return result
+        try:
+            async with self._stops.scope():
+                for artifact in due:
+                    await self._store(artifact, is_last=True)
+        except ExecutionError as error:  # `artifact` is the one whose upload failed
+            return results.failed(error.failure, f"artifact {artifact.name}: {error.reason}")
+        return result
+
+    async def _store_after_failure(self, result: Result) -> None:
+        """Upload the artifacts of an attempt that did not succeed. Upload errors only cause warnings.
+
+        Only artifacts that are configured to be stored on failure are uploaded. If the attempt was stopped on request,
+        a final version of each checkpoint is uploaded too.
+        """
+        is_lost = result.state is State.LOST
+        was_stopped = self._was_stopped_in_order(result)
+        if not was_stopped:
+            timeout_s = None
+        elif is_lost:
+            timeout_s = self._grace_s
+        else:
+            timeout_s = max(self._grace_s, self._stops.cleanup_left_s)
+        for artifact in self._unstored():
+            needs_final_version = artifact.when is not KeepWhen.SUCCESS and not is_lost
+            needs_checkpoint = artifact.every_s is not None and was_stopped
+            if not self._is_given_up and (needs_final_version or needs_checkpoint):
+                await self._store_or_warn(artifact, timeout_s, is_last=needs_final_version)
+
+    def _was_stopped_in_order(self, result: Result) -> bool:
+        """Return whether a stop caused `result`, and left the files consistent enough for a final checkpoint."""
+        stop = self._stops.stop
+        if stop is None or stop.state is not result.state:
+            return False
+        if result.state is State.LOST:
+            # A lost task continues on another agent. Its files are consistent only if this agent stopped it on request.
+            return stop.is_ordered
+        return True
+
+    async def _store_or_warn(self, artifact: Artifact, timeout_s: float | None, *, is_last: bool) -> None:
+        try:
+            async with asyncio.timeout(timeout_s) as self._upload_timeout:
+                await self._store(artifact, is_last=is_last)
+        except TimeoutError:
+            self._warnings.add(f"artifact {artifact.name} was not stored: the upload timed out")
+        except ExecutionError as error:
+            self._warnings.add(f"artifact {artifact.name} was not stored: {error.reason}")
+        finally:
+            self._upload_timeout = None
+
     def _unstored(self, step_id: str = "") -> list[Artifact]:
         """Return the artifacts that are due at the end of the step `step_id`, and have not been stored yet.
 
@@ -183,87 +232,29 @@ class WorkspaceFiles:
             due = [one for one in artifacts if not one.steps]
         return [one for one in due if self._entry.read(_STORED + one.name) is None]
 
-    async def _store_after_failure(self, result: Result) -> None:
-        """Upload the artifacts of an attempt that did not succeed. Upload errors only cause warnings.
-
-        Only artifacts that are configured to be stored on failure are uploaded. If the attempt was stopped on request,
-        a final version of each checkpoint is uploaded too.
-        """
-        is_lost = result.state is State.LOST
-        was_stopped = self._was_stopped_in_order(result)
-        if not was_stopped:
-            left_s = None  # no time limit
-        elif is_lost:
-            left_s = self._grace_s
-        else:
-            left_s = max(self._grace_s, self._stops.cleanup_left_s)
-        for artifact in self._unstored():
-            is_wanted = artifact.when is not KeepWhen.SUCCESS and not is_lost
-            is_checkpoint = artifact.every_s is not None and was_stopped
-            if self._is_given_up or not (is_wanted or is_checkpoint):
-                continue
-            reason = await self._try_to_store(artifact, left_s, is_wanted=is_wanted)
-            if reason is not None:
-                self._warnings.add(f"artifact {artifact.name} was not stored: {reason}")
-
-    def _was_stopped_in_order(self, result: Result) -> bool:
-        """Return whether a stop caused `result`, and left the files consistent enough for a final checkpoint."""
-        stop = self._stops.stop
-        if stop is None or stop.state is not result.state:
-            return False
-        if result.state is State.LOST:
-            # A lost task continues on another agent. Its files are consistent only if this agent stopped it on request.
-            return stop.is_ordered
-        return True
-
-    async def _try_to_store(self, artifact: Artifact, within_s: float | None, *, is_wanted: bool) -> str | None:
-        """Try to upload an artifact within `within_s` seconds. Return why the upload failed, or None.
-
-        `is_wanted` means that the artifact is configured to be stored on failure. The upload is then its final version,
-        which must be complete. Otherwise the upload is only one more checkpoint.
-        """
-        try:
-            async with asyncio.timeout(within_s) as self._upload_timeout:
-                await self._store(artifact, is_last=is_wanted)
-        except TimeoutError:
-            return "the upload timed out"
-        except ExecutionError as error:
-            return error.reason
-        finally:
-            self._upload_timeout = None
-        return None
-
     async def _store(self, artifact: Artifact, *, is_last: bool) -> None:
-        """Store an artifact and report it. Raises ExecutionError on failure, or if required files are missing.
+        """Store an artifact's final version or a checkpoint, and report it.
 
-        `is_last` marks the final version, which must be complete. A checkpoint may be empty or omit changing files.
+        Raises ExecutionError on failure, or if required files are missing.
         """
-        tree = LinkedTree(await self._executor.workspace())
-        top = ""  # the artifact's root directory, which each call of `find` updates for `store`
+        scan = _ArtifactScan(artifact, LinkedTree(await self._executor.workspace()), self._entry, self._warnings)
 
-        async def find() -> list[BundleEntry]:
-            nonlocal top
-            entries, top = await self._find_entries(artifact, tree)
-            return entries
-
-        async def store(entries: Sequence[BundleEntry]) -> None:
+        async def upload(entries: Sequence[BundleEntry]) -> None:
             has_files = any(entry.kind is not FileKind.DIRECTORY and not entry.is_outer for entry in entries)
             if has_files:
-                if entries != self._seen.get(artifact.name):
-                    await self._send(artifact, tree, entries, top)
+                if entries != self._stored_entries.get(artifact.name):
+                    await self._send(artifact, scan.tree, entries, scan.root)
             elif is_last and not artifact.may_be_missing:
                 patterns = abbreviate_names([display_path(path) for path in artifact.paths])
                 raise ExecutionError(FailureClass.FAILURE, f"no file was found at {patterns} in the workspace")
 
-        # `store_when_stable` asks one of the next two functions what to do with a file that keeps changing.
-        def never_omit(file: BundleEntry, _sizes: Sequence[int]) -> BundleEntry | None:
-            return file
-
-        omit_if_rewritten = partial(in_checkpoint, self._sizes.get(artifact.name, {}))
-        changing = await store_when_stable(find, store, never_omit if is_last else omit_if_rewritten)
-        if changing:
+        on_changing_file: Settle = _never_omit
+        if not is_last:
+            on_changing_file = partial(in_checkpoint, self._checkpoint_sizes.get(artifact.name, {}))
+        omitted = await store_when_stable(scan.find_entries, upload, on_changing_file)
+        if omitted:
             self._warnings.add(
-                f"a checkpoint of {artifact.name} omits files that keep changing: {abbreviate_names(changing)}"
+                f"a checkpoint of {artifact.name} omits files that keep changing: {abbreviate_names(omitted)}"
             )
         if is_last:
             self._entry.write(_STORED + artifact.name, True)
@@ -294,76 +285,8 @@ class WorkspaceFiles:
                 keep_ms=None if artifact.keep_s is None else round(artifact.keep_s * 1000),
             )
         )
-        self._seen[artifact.name] = entries
-        self._sizes[artifact.name] = {entry.path: entry.size for entry in entries}
-
-    async def _find_entries(self, artifact: Artifact, tree: LinkedTree) -> tuple[list[BundleEntry], str]:
-        """Find the files that match an artifact's paths, and return them with the artifact's root directory.
-
-        Special files, such as sockets, and relative links that leave the workspace are omitted with a warning.
-        """
-        found = await tree.find(Selection(artifact.paths, artifact.exclude))
-        top = artifact_root(artifact.paths, found.entries)
-        found = replace(found, entries=await self._without_mounts(artifact, tree, found.entries))
-        kept = []
-        outer = []  # links that leave the artifact's root, but can be stored
-        lost = []  # links that leave the workspace, and cannot be stored
-        # `closed` removes an entry's write permissions for the group and others.
-        entries = map(closed, found.entries) if self._may_have_added_write_permissions() else found.entries
-        workspace_paths = tree.names  # the absolute paths by which a link may refer to the workspace
-        for entry in entries:
-            if entry.path == top:
-                continue
-            if entry.kind is not FileKind.LINK:
-                kept.append(_with_target(entry, ""))  # only links have a target
-            elif (target := inner_target(entry, top, workspace_paths)) is not None:
-                kept.append(_with_target(entry, target))
-            elif (target := outer_target(entry, workspace_paths)) is not None:
-                outer.append(replace(entry, target=target, is_outer=True))
-            else:
-                lost.append(display_path(entry.path))
-        if fit_in_root(outer):  # these links are stored in the artifact's index block, whose size is limited
-            kept += outer
-        else:
-            self._warnings.add(f"artifact {artifact.name} omits {len(outer):,} links that point outside it: too many")
-        if lost:
-            names = abbreviate_names(lost)
-            self._warnings.add(f"artifact {artifact.name} omits links that point outside the workspace: {names}")
-        if found.others:
-            others = abbreviate_names([display_path(path) for path in found.others])
-            self._warnings.add(f"artifact {artifact.name} omits special files, such as sockets and pipes: {others}")
-        return kept, top
-
-    def _may_have_added_write_permissions(self) -> bool:
-        """Return whether the agent may have made files writable by all, so that steps can run as different users."""
-        # For the checkout, only the plan is consulted. What really happened depends on which images the agent had.
-        if self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1:
-            return True
-        return has_opened_artifacts(self._entry)
-
-    async def _without_mounts(
-        self, artifact: Artifact, tree: LinkedTree, entries: Sequence[BundleEntry]
-    ) -> Sequence[BundleEntry]:
-        """Remove the entries in mounts that the artifact's paths do not name, with a warning.
-
-        Such files may be credentials. For example, a mount at `home/.ssh` is left out of the path `home`, but not out
-        of the path `home/.ssh`.
-        """
-        mounts = StepMounts(self._assign, self._assign.task.first_step(), WORKSPACE)
-        await mounts.resolve(tree)
-        starts = [tree.real_path(start) for start in Selection(artifact.paths).starts]
-        patterns = mounts.left_out(starts)
-        if not patterns:
-            return entries
-        mounted = Selection(patterns)
-        omitted = {entry.path: entry for entry in entries if mounted.takes(tree.real_path(entry.path))}
-        files = [display_path(path) for path, entry in omitted.items() if entry.size]
-        if files:
-            self._warnings.add(
-                f"artifact {artifact.name} omits mounted files: {abbreviate_names(files)}; "
-                "add the mount to its `paths` or `exclude`"
-            )
-        return [entry for entry in entries if entry.path not in omitted]
+        self._stored_entries[artifact.name] = entries
+        self._checkpoint_sizes[artifact.name] = {entry.path: entry.size for entry in entries}
 
 
 def in_checkpoint(last: Mapping[str, int], file: BundleEntry, sizes: Sequence[int]) -> BundleEntry | None:
@@ -396,6 +319,93 @@ def artifact_root(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> st
         names_one_file = root == pattern and root not in directories
         tops.append(posixpath.dirname(root) if names_one_file else root)
     return posixpath.commonpath(tops)
+
+
+class _ArtifactScan:
+    """Lists what to upload of an artifact, and warns of everything that it has to omit."""
+
+    def __init__(self, artifact: Artifact, tree: LinkedTree, journal: JournalEntry, warnings: AttemptWarnings) -> None:
+        self._artifact = artifact
+        self._journal = journal
+        self._warnings = warnings
+        self.tree = tree
+        self.root = ""  # the artifact's root directory, as of the latest `find_entries`
+
+    async def find_entries(self) -> list[BundleEntry]:
+        """Return the files, directories and links that match the artifact's paths."""
+        found = await self.tree.find(Selection(self._artifact.paths, self._artifact.exclude))
+        self.root = artifact_root(self._artifact.paths, found.entries)
+        entries = await self._without_mounts(found.entries)
+        if self._may_have_added_write_permissions():
+            entries = [closed(entry) for entry in entries]  # without write permissions for the group and others
+        storable = self._with_storable_links(entries)
+        if found.others:
+            others = abbreviate_names([display_path(path) for path in found.others])
+            self._warn_of_omitted(f"special files, such as sockets and pipes: {others}")
+        return storable
+
+    async def _without_mounts(self, entries: Sequence[BundleEntry]) -> Sequence[BundleEntry]:
+        """Remove the entries in mounts that the artifact's paths do not name.
+
+        Such files may be credentials. For example, a mount at `home/.ssh` is left out of the path `home`, but not out
+        of the path `home/.ssh`.
+        """
+        assign = self._journal.assign
+        mounts = StepMounts(assign, assign.task.first_step(), WORKSPACE)
+        await mounts.resolve(self.tree)
+        starts = [self.tree.real_path(start) for start in Selection(self._artifact.paths).starts]
+        patterns = mounts.left_out(starts)
+        if not patterns:
+            return entries
+        mounted = Selection(patterns)
+        omitted = {entry.path: entry for entry in entries if mounted.takes(self.tree.real_path(entry.path))}
+        files = [display_path(path) for path, entry in omitted.items() if entry.size]
+        if files:
+            names = abbreviate_names(files)
+            self._warn_of_omitted(f"mounted files: {names}; add the mount to its `paths` or `exclude`")
+        return [entry for entry in entries if entry.path not in omitted]
+
+    def _may_have_added_write_permissions(self) -> bool:
+        """Return whether the agent may have made files writable by all, so that steps can run as different users."""
+        task = self._journal.assign.task
+        # For the checkout, only the plan is consulted. What really happened depends on which images the agent had.
+        if task.checkout is not None and len(kinds_of_steps(task)) > 1:
+            return True
+        return has_opened_artifacts(self._journal)
+
+    def _with_storable_links(self, entries: Sequence[BundleEntry]) -> list[BundleEntry]:
+        """Return the entries below the root, with the targets of links rewritten for storage."""
+        storable = []
+        outer_links = []  # they leave the artifact's root, but can be stored
+        unstorable_links = []  # they leave the workspace
+        root = self.root
+        workspace_paths = self.tree.names  # the absolute paths by which a link may refer to the workspace
+        for entry in entries:
+            if entry.path == root:
+                continue
+            if entry.kind is not FileKind.LINK:
+                storable.append(_with_target(entry, ""))  # only links have a target
+            elif (target := inner_target(entry, root, workspace_paths)) is not None:
+                storable.append(_with_target(entry, target))
+            elif (target := outer_target(entry, workspace_paths)) is not None:
+                outer_links.append(replace(entry, target=target, is_outer=True))
+            else:
+                unstorable_links.append(display_path(entry.path))
+        if fit_in_root(outer_links):  # these links are stored in the artifact's index block, whose size is limited
+            storable += outer_links
+        else:
+            self._warn_of_omitted(f"{len(outer_links):,} links that point outside it: too many")
+        if unstorable_links:
+            self._warn_of_omitted(f"links that point outside the workspace: {abbreviate_names(unstorable_links)}")
+        return storable
+
+    def _warn_of_omitted(self, what: str) -> None:
+        self._warnings.add(f"artifact {self._artifact.name} omits {what}")
+
+
+def _never_omit(file: BundleEntry, _sizes: Sequence[int]) -> BundleEntry:
+    """Keep a changing file in an artifact's final version. If it changes again, the upload fails."""
+    return file
 
 
 def _with_target(entry: BundleEntry, target: str) -> BundleEntry:

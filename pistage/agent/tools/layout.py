@@ -57,20 +57,21 @@ def lay_out(sets: Collection[ToolSet], facts: Mapping[Tool, ToolFacts]) -> dict[
     (`python`, `numpy`) of one step and (`python`, `pandas`) of another. The first group gets the directory of `python`.
     The second is "displaced" to a directory that is named after its step's whole set of tools.
     """
-    taken: dict[str, ToolEnvironment] = {}  # by root directory
+    environment_at: dict[str, ToolEnvironment] = {}  # by root directory
     layout: dict[ToolSet, ToolPlaces] = {}
-    displaced: dict[ToolSet, list[Tool]] = {}  # each set's tools whose directory is taken by a different environment
+    displaced: dict[ToolSet, list[Tool]] = {}
+    groups = [group for step_tools in sets for group in _groups_of(step_tools, facts)]
     # The largest groups go first, so that a smaller group can use an environment that already has its tools.
-    for tools, group in _groups_largest_first(sets, facts):
-        root = tools_directory((group[0],))
-        environment = taken.setdefault(root, ToolEnvironment(root=root, tools=tuple(sorted(group))))
-        if set(group) <= set(environment.tools):
-            layout.setdefault(tools, {}).update(dict.fromkeys(group, environment))
+    for group in sorted(groups, key=lambda group: len(group.members), reverse=True):
+        root = tools_directory((group.members[0],))
+        environment = environment_at.setdefault(root, ToolEnvironment(root=root, tools=tuple(sorted(group.members))))
+        if set(group.members) <= set(environment.tools):
+            layout.setdefault(group.step_tools, {}).update(dict.fromkeys(group.members, environment))
         else:
-            displaced.setdefault(tools, []).extend(group)
-    for tools, rest in displaced.items():
-        environment = ToolEnvironment(root=tools_directory(tools), tools=tuple(sorted(set(rest))))
-        layout.setdefault(tools, {}).update(dict.fromkeys(rest, environment))
+            displaced.setdefault(group.step_tools, []).extend(group.members)
+    for step_tools, displaced_tools in displaced.items():
+        environment = ToolEnvironment(root=tools_directory(step_tools), tools=tuple(sorted(set(displaced_tools))))
+        layout.setdefault(step_tools, {}).update(dict.fromkeys(displaced_tools, environment))
     return layout
 
 
@@ -120,31 +121,31 @@ def _tools_with_python(places: ToolPlaces, facts: Mapping[Tool, ToolFacts]) -> l
     return pythons or [tool for tool in places if PYTHON in facts[tool].extends]
 
 
-def _groups_largest_first(sets: Collection[ToolSet], facts: Mapping[Tool, ToolFacts]) -> list[tuple[ToolSet, ToolSet]]:
-    """Return a (set, group) pair for every group of every set, ordered by the size of the group."""
+class _Group(Frozen):
+    """Tools of one step that must be installed together."""
 
-    def group_size(pair: tuple[ToolSet, ToolSet]) -> int:
-        _, group = pair
-        return len(group)
-
-    pairs = [(tools, group) for tools in sets for group in _groups_of(tools, facts)]
-    return sorted(pairs, key=group_size, reverse=True)
+    step_tools: ToolSet  # all tools of that step
+    members: tuple[Tool, ...]  # the first one determines the directory
 
 
-def _groups_of(tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> list[ToolSet]:
-    """Split a step's tools into groups that must be installed together. A group's first tool determines its path.
+def _groups_of(step_tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> list[_Group]:
+    """Split a step's tools into groups, one for each home (see `_home_of`).
 
     A library that extends no language could be needed by any of the tools, so it is added to every group.
     """
-    common = [tool for tool in tools if facts[tool].is_library and not facts[tool].extends]
-    homes = {tool: _home_of(tool, tools, facts) for tool in tools if tool not in common}
-    groups: dict[str, list[Tool]] = {}
-    # Within a group, the tool that is its own home comes first, then other programs, then libraries.
-    for tool in sorted(homes, key=lambda one: (_name_of(one) != homes[one], facts[one].is_library)):
-        groups.setdefault(homes[tool], []).append(tool)
-    if not groups:
-        return [tuple(common)]
-    return [(*group, *common) for group in groups.values()]
+    common_libraries = [tool for tool in step_tools if facts[tool].is_library and not facts[tool].extends]
+    home_by_tool = {tool: _home_of(tool, step_tools, facts) for tool in step_tools if tool not in common_libraries}
+    if not home_by_tool:
+        return [_Group(step_tools=step_tools, members=tuple(common_libraries))]
+
+    def hosts_first_libraries_last(tool: Tool) -> tuple[bool, bool]:
+        is_guest = _name_of(tool) != home_by_tool[tool]
+        return is_guest, facts[tool].is_library
+
+    tools_by_home: dict[str, list[Tool]] = {}
+    for tool in sorted(home_by_tool, key=hosts_first_libraries_last):
+        tools_by_home.setdefault(home_by_tool[tool], []).append(tool)
+    return [_Group(step_tools=step_tools, members=(*tools, *common_libraries)) for tools in tools_by_home.values()]
 
 
 def _home_of(tool: Tool, tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> str:
@@ -153,16 +154,16 @@ def _home_of(tool: Tool, tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> str
     For example, the home of both `python` and `numpy` is "python". C compilers search only their own environment, so
     they share `_COMPILER_HOME` with all tools that have C headers.
     """
-    own = facts[tool]
-    has_compiler = any(facts[one].reads_headers for one in tools)
-    if has_compiler and (own.reads_headers or own.has_headers):
+    tool_facts = facts[tool]
+    has_compiler = any(facts[other].reads_headers for other in tools)
+    if has_compiler and (tool_facts.reads_headers or tool_facts.has_headers):
         return _COMPILER_HOME
     for host in tools:
-        if _name_of(host) in own.extends and not facts[host].is_library:
+        if _name_of(host) in tool_facts.extends and not facts[host].is_library:
             # Join the host's home. Leaving this tool out ends the recursion if two tools extend each other.
-            return _home_of(host, tuple(one for one in tools if one != tool), facts)
+            return _home_of(host, tuple(other for other in tools if other != tool), facts)
     # No tool of the step hosts it. A library goes by the language that it extends, and a program by its own name.
-    return own.extends[0] if own.is_library else _name_of(tool)
+    return tool_facts.extends[0] if tool_facts.is_library else _name_of(tool)
 
 
 def _name_of(tool: Tool) -> str:

@@ -2,6 +2,7 @@
 
 `runtime` connects to the engine through the `engine` package and creates an `executor` for each attempt. A command runs
 either as a container's `main_process` or in a `shared_container`, whose channel carries the supervisor's `subcommands`.
+`supervisor_startup` starts or resumes a shared container.
 `services` runs sidecars, and `workspace` chooses the container for file transfers.
 `attachments` provides a container's networks and mounts, `policy` and `binds` restrict what it may access, and
 `image_configuration` finds its default user and command. `container_log` and `spool` recover output after a restart:

@@ -1,10 +1,11 @@
 """Runs several steps in one container.
 
 The container's main process is Pistage's step supervisor, which keeps the container alive and starts each command. The
-agent talks to the supervisor over one connection, the "channel". It carries several "links", each of which sends
-requests ("orders"), such as "write this secret file". `carry_out` sends orders and waits until they are done.
+agent sends it encoded requests ("orders"), such as "write this secret file", and `carry_out` waits until they are done.
 
-A "context" is the plan's description of one container of a task.
+Each command gets a random nonce, which is saved in the attempt's journal before the command starts. A restarted agent
+uses the nonce to reattach to the command, so that no command runs twice. `supervisor_startup` decides whether that
+agent can still use the container.
 """
 
 from __future__ import annotations
@@ -27,46 +28,28 @@ from pistage.agent.runtimes.common.contract import (
     refused,
 )
 from pistage.agent.runtimes.common.script_files import script_variables
-from pistage.agent.runtimes.common.volumes import check_workspace_mount
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.command import DockerContainer
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import ChannelError, EngineError
-from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
-from pistage.agent.runtimes.docker.engine.tar_stream import without_padding
 from pistage.agent.runtimes.docker.subcommands import start_subcommand
+from pistage.agent.runtimes.docker.supervisor_startup import ContainerStoppedError, SupervisorStartup
 from pistage.agent.runtimes.supervisor.command import SupervisedCommand
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import archive_orders, secret_orders, secret_removals
 from pistage.core.plans.plan import FailureClass
 
 _EXEC = "exec:"  # journal key prefix, plus a command's key, for the nonce with which the command was started
-_SUPERVISOR = "supervisor:"  # journal key prefix, plus the container's name, for the version of its supervisor
-
-
-class _ContainerStoppedError(ExecutionError):
-    """Raised if a container that was created before an agent restart has stopped."""
 
 
 class SharedContainer:
     """A long-running container that runs several commands of a task.
 
-    The container is created when it is first needed: `image` returns the engine's description of its image, and
-    `create` creates it.
-
-    The supervisor then prepares two lists of directories for the steps' `users` to write to: `workdirs`, which it
-    creates, and `own`, which already exist. The callback `marked` puts `=` in front of each path that only one user
-    needs to write to. The supervisor chooses the directory's permissions by that prefix.
-
-    A container that `starts_early` gets its directories only after the checkout. So there are three stages:
+    The container is created when it is first needed. Each of three methods includes the stages before it:
 
     1. `started` makes sure that the container runs.
-    2. `opened` makes sure that it also has its directories.
+    2. `opened` makes sure that it also has its directories. This is a separate stage only with `starts_early`.
     3. `start` runs one command in it.
-
-    Each command gets a random nonce, which is saved in the journal (`notebook`) before the command starts. A restarted
-    agent uses the nonce to reattach to the command, so that no command runs twice. If the container has disappeared
-    after it ran a command, the attempt is lost, because a new container would lack that command's changes.
     """
 
     def __init__(
@@ -83,11 +66,23 @@ class SharedContainer:
         users: Sequence[str],
         marked: Callable[[Sequence[str]], Awaitable[list[str]]] | None = None,
         keys: Collection[str] | None = None,
-        archives: Sequence[bytes] = (),  # unpacked before it starts
-        timed: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,  # measures its start
-        starts_early: bool = False,  # before the checkout, so its directories are created later
-        main_key: str = "",  # the command whose log also gets writes to /proc/1/fd/1 and /proc/1/fd/2
+        archives: Sequence[bytes] = (),
+        timed: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
+        starts_early: bool = False,
+        main_key: str = "",
     ) -> None:
+        """Describe the container, without creating it.
+
+        - `notebook` is the attempt's journal, and `context_id` is the container's id in the plan.
+        - `image` fetches the engine's description of the image.
+        - `create` adds the image to a spec and creates the container. It returns None if the container exists.
+        - `workdirs` are directories to create, and `own` existing ones. The steps' `users` may then write to both.
+        - `marked` puts `=` before each directory that only one user writes to, which selects its permissions.
+        - `keys` are those of the commands that run here, without any retry suffix. None stands for all commands.
+        - `archives` are unpacked before the container starts, and `timed` measures that start.
+        - `starts_early` means before the checkout, so the directories must be created later.
+        - `main_key` is the command whose log also gets the writes to /proc/1/fd/1 and /proc/1/fd/2.
+        """
         self._engine = engine
         self._notes = notebook
         self._context_id = context_id
@@ -98,13 +93,12 @@ class SharedContainer:
         self._owned_directories = own
         self._users = users
         self._mark_private = marked
-        # The keys of the commands that run in this container, without any retry suffix. None stands for all commands.
-        self._keys = keys
-        self._archives = archives
+        self._command_keys = keys
+        self._startup = SupervisorStartup(engine, notebook, name=name, context_id=context_id, archives=archives)
         self._timed = timed
         self._starts_early = starts_early
         self._main_key = main_key
-        self._directories_request = b""  # set while a container that started early still lacks its directories
+        self._pending_directories_order: bytes | None = None  # set between stages 1 and 2
         self._lock = asyncio.Lock()
         self.container = ""  # its id, once it has started
         self._image_config: dict[str, Any] = {}
@@ -128,9 +122,9 @@ class SharedContainer:
         """Return the id of the container once it is ready for commands."""
         await self.started()
         async with self._lock:
-            if self._directories_request:
-                await DockerContainer(self._engine, self.container).carry_out(self._directories_request)
-                self._directories_request = b""
+            if self._pending_directories_order is not None:
+                await DockerContainer(self._engine, self.container).carry_out(self._pending_directories_order)
+                self._pending_directories_order = None
         return self.container
 
     async def started(self) -> str:
@@ -138,7 +132,7 @@ class SharedContainer:
         async with self._lock:
             if not self.container:
                 with self._timed():
-                    await self._create_and_start()
+                    self.container = await self._create_and_start()
         return self.container
 
     async def shell(self, command: StepCommand) -> ShellLauncher:
@@ -177,7 +171,7 @@ class SharedContainer:
     async def _reattach_command(self, command: StepCommand, nonce: str) -> RunningCommand:
         try:
             container = await self.opened()
-        except _ContainerStoppedError:
+        except ContainerStoppedError:
             container = self._name  # the stopped container still has the command's output
         return self._command(container, command, nonce)
 
@@ -187,32 +181,45 @@ class SharedContainer:
         running.relaunch = partial(self._launch, running, command)
         return running
 
-    async def _create_and_start(self) -> None:
+    async def _launch(self, running: SupervisedCommand, command: StepCommand) -> None:
+        config = self._image_config
+        env = {**image_home(config), **command.env, **secret_paths(command), **script_variables(command)}
+        argv = container_argv(command, config.get("Entrypoint") or (), config.get("Cmd") or ())
+        file_orders = list(archive_orders(command.archive)) if command.archive else []
+        # `command.launch` is a flag that records that the command may be running.
+        await running.start(
+            argv, env, workdir=command.workdir, stdin=command.input, before=file_orders, launch=command.launch
+        )
+
+    async def _create_and_start(self) -> str:
+        """Bring the container to stage 1, and return its id."""
         image = await self._fetch_image()
         self._image_config = image.get("Config") or {}
-        workdirs = await self._with_marks(self._workdirs)
-        owned = await self._with_marks(self._owned_directories)
+        workdirs = await self._with_private_marks(self._workdirs)
+        owned = await self._with_private_marks(self._owned_directories)
         # The user of all steps, "" for root, or a special value if the steps have different users.
         owner = owner_of(user or self._image_config.get("User") for user in self._users)
-        # The supervisor's syntax is: init [--main KEY] OWNER WORKDIR... -- OWNED_DIRECTORY...
-        arguments = [owner, *workdirs, "--", *owned]
-        if self._starts_early and not self._has_run_commands():  # `opened` creates the directories
-            self._directories_request = order(SupervisorOrder.DIRECTORIES, *arguments)
-            arguments = [owner]
-        if self._main_key:
-            arguments = ["--main", self._main_key, *arguments]
-        # `create` fills in the image.
+
+        # The supervisor's syntax is: init [--main KEY] OWNER [WORKDIR... -- OWNED_DIRECTORY...]
+        arguments = ["--main", self._main_key, owner] if self._main_key else [owner]
+        directories = [*workdirs, "--", *owned]
+        if self._starts_early and not self._has_run_commands():
+            self._pending_directories_order = order(SupervisorOrder.DIRECTORIES, owner, *directories)
+        else:
+            arguments += directories
         spec = policy.ContainerSpec(
             image="", entrypoint=(supervisor.PATH, "init"), command=arguments, user="0", workdir="/"
         )
-        created_id = await self._create(spec)  # None if the container already exists
-        if created_id is None or self._notes.is_inherited:  # `is_inherited` means that the agent has restarted
-            self.container = await self._reattach_container(fresh=created_id)
-        else:
-            await self._start_container(created_id)
-            self.container = created_id
 
-    async def _with_marks(self, directories: Sequence[str]) -> Sequence[str]:
+        created_id = await self._create(spec)
+        has_agent_restarted = self._notes.is_inherited
+        if created_id is None or has_agent_restarted:
+            is_unused = self._pending_directories_order is not None
+            return await self._startup.resume(created_id, is_unused=is_unused, has_run_commands=self._has_run_commands)
+        await self._startup.start(created_id)
+        return created_id
+
+    async def _with_private_marks(self, directories: Sequence[str]) -> Sequence[str]:
         return await self._mark_private(directories) if self._mark_private else directories
 
     def _has_run_commands(self) -> bool:
@@ -224,69 +231,10 @@ class SharedContainer:
 
     def _runs_here(self, command_key: str) -> bool:
         """Return whether the command with this key belongs to this container."""
-        if self._keys is None:
+        if self._command_keys is None:
             return True
         first_try_key, _, _ = command_key.partition("-")  # "3" for "3-retry1"
-        return first_try_key in self._keys
-
-    async def _start_container(self, container: str) -> None:
-        await self._install_supervisor(container, *self._archives)
-        await retry_during_shortage(lambda: self._engine.start(container))
-        check_workspace_mount(self._notes)  # raises if a restart has undone the mounts that the journal lists
-
-    async def _install_supervisor(self, container: str, *others: bytes, is_ready: bool = False) -> None:
-        """Unpack the supervisor and the archives `others` in the container.
-
-        `is_ready` adds the marker file that the supervisor normally writes once the container is ready for commands.
-        """
-        archive = supervisor.archive(self._engine.architecture, is_ready=is_ready)
-        await self._engine.unpack(container, without_padding(*others, archive))  # joined into one tar archive
-        self._notes.write(_SUPERVISOR + self._name, supervisor.version())
-
-    async def _reattach_container(self, fresh: str | None) -> str:
-        """Reattach to the container that the attempt used before the agent restarted, and return the id.
-
-        If the original container was gone, `fresh` is the id of a replacement that has just been created. The
-        replacement is used only if no command had run in the original. Otherwise `ExecutionError` (`lost`) is raised.
-        """
-        inspected = await self._engine.inspect(fresh or self._name)
-        if inspected is None:
-            raise _removed_error()
-        status = inspected["State"]["Status"]
-        if status in {"running", "paused"}:
-            if self._notes.read(_SUPERVISOR + self._name) != supervisor.version():
-                # Another version of Pistage created the container, so replace its supervisor.
-                # In old versions, the main process was a shell, which never writes the marker file for "ready".
-                lacks_ready_marker = inspected["Path"] != supervisor.PATH
-                await self._install_supervisor(inspected["Id"], is_ready=lacks_ready_marker)
-            return str(inspected["Id"])
-        if self._may_start(status, is_replacement=bool(fresh)):
-            await self._start_container(inspected["Id"])
-            return str(inspected["Id"])
-        if fresh:
-            raise _removed_error()
-        raise _ContainerStoppedError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")
-
-    def _may_start(self, status: str, *, is_replacement: bool) -> bool:
-        """Return whether a restarted agent may start a container that is not running."""
-        # The request is pending only for a container that `starts_early` and has run no command, so nothing is lost.
-        if self._directories_request:
-            return True
-        if status != "created":
-            return False
-        # It has never started. A replacement lacks whatever the earlier commands left in the original.
-        lacks_earlier_changes = is_replacement and self._has_run_commands()
-        return not lacks_earlier_changes
-
-    async def _launch(self, running: SupervisedCommand, command: StepCommand) -> None:
-        config = self._image_config
-        env = {**image_home(config), **command.env, **secret_paths(command), **script_variables(command)}
-        argv = container_argv(command, config.get("Entrypoint") or (), config.get("Cmd") or ())
-        files = list(archive_orders(command.archive)) if command.archive else []
-        # The orders in `files` are sent first. `command.launch` is a flag that records that the command may be running.
-        await running.start(
-            argv, env, workdir=command.workdir, stdin=command.input, before=files, launch=command.launch
-        )
+        return first_try_key in self._command_keys
 
     def _user(self, command: StepCommand) -> str:
         return command.user or self._image_config.get("User") or ""
@@ -307,7 +255,3 @@ def is_supervised_container(known: Mapping[str, Any]) -> bool:
     # Older versions used a shell as the main process: /bin/sh -c SCRIPT pistage.
     word_after_script = argv[3:4]
     return argv[0] == "/bin/sh" and word_after_script == ["pistage"]
-
-
-def _removed_error() -> ExecutionError:
-    return ExecutionError(FailureClass.LOST, "its container was removed by something other than Pistage")

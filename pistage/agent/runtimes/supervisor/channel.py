@@ -1,8 +1,20 @@
 """The channel, which multiplexes the streams of many programs in a container over one connection (channel.c).
 
-Each program occupies a numbered slot, which its frames name. Both directions have flow control: a side may send only
-as many bytes as its peer has granted it credit for, and the window is the most credit that can be outstanding. The
-agent grants new credit when it has consumed output, and the supervisor when it has passed on input.
+Each program occupies a numbered slot. A frame has a kind, a slot and a value, and some kinds are followed by data. For
+example, a program that prints "hi" causes these frames in its slot:
+
+    agent                      supervisor
+    OPEN  user, command line
+    CREDIT 524288
+                               OPEN   0 (started)
+                               OUTPUT "hi"
+                               EXIT   0
+    CLOSE
+                               CLOSE  (the slot is free again)
+
+Both directions have flow control: a side may send only as many bytes as its peer has granted it credit for, and the
+window is the most credit that can be outstanding. The agent grants new credit when it has consumed output, and the
+supervisor when it has passed on input.
 
 A step can replace the supervisor, so a frame that is unexpected or exceeds a window ends the channel.
 See docs/internals/decisions/0038-supervisor-channel.md.
@@ -15,7 +27,7 @@ import struct
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from pistage.agent.runtimes.common.contract import ShellPipes
@@ -62,13 +74,13 @@ class OpenChannels:
         self, broken: type[Exception], begin: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None] | None]
     ) -> None:
         self._broken = broken
-        self._begin = begin
-        self._running: dict[asyncio.Task[None], tuple[str, SupervisorChannel]] = {}
+        self._start_task = begin
+        self._channels: dict[asyncio.Task[None], _OpenChannel] = {}  # by the task that runs it
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def find(self, container: str) -> SupervisorChannel | None:
         """Return a channel with a free slot to the container with this id."""
-        for its_container, channel in self._running.values():
+        for its_container, channel in self._channels.values():
             if its_container == container and channel.has_free_slot:
                 return channel
         return None
@@ -83,28 +95,28 @@ class OpenChannels:
         async with self._locks.setdefault(container, asyncio.Lock()):
             if (channel := self.find(container)) is None:
                 channel = SupervisorChannel(await connect(), self._broken)
-                if (task := self._begin(channel.run(is_paused))) is None:
+                if (task := self._start_task(channel.run(is_paused))) is None:
                     raise self._broken("the agent is stopping")
-                self._running[task] = container, channel
-                task.add_done_callback(self._running.pop)
+                self._channels[task] = _OpenChannel(container, channel)
+                task.add_done_callback(self._channels.pop)
         return channel
 
     def end(self, container: str) -> None:
         """End the channels to a container, in the background."""
-        for task, (its_container, channel) in self._running.items():
+        for task, (its_container, channel) in self._channels.items():
             if its_container == container and not channel.end_reason:
                 channel.end_reason = _CLOSED
                 # Let the task start first. If it were cancelled before that, it would never close its connection.
                 task.get_loop().call_soon(task.cancel)
 
     async def close(self) -> None:
-        cancelled = [task for task in self._running if task.cancel()]
+        cancelled = [task for task in self._channels if task.cancel()]
         if cancelled:
             await asyncio.wait(cancelled)
 
 
 class SupervisorChannel:
-    """The agent's end of a channel. After its end, its processes raise `broken`."""
+    """The agent's side of a channel. Once it has ended, it has an `end_reason`, and its processes raise `broken`."""
 
     def __init__(self, pipes: ShellPipes, broken: type[Exception]) -> None:
         self._pipes = pipes
@@ -202,20 +214,25 @@ class SupervisorChannel:
 
 
 class ChannelProcess:
-    """A program that was started through a channel. Implements `SupervisorCommandStreams` and `ShellPipes`."""
+    """A program that was started through a channel.
+
+    It implements two protocols. As `SupervisorCommandStreams`, `read_out` and `write_in` raise the channel's `broken`
+    error once the channel has ended. As `ShellPipes`, `read` and `write` treat that as the end of the streams.
+    """
 
     def __init__(self, channel: SupervisorChannel, number: int, request: bytes) -> None:
         self.channel = channel
         self._number = number
-        self._frames: list[bytes | memoryview] = []
-        # Unread output. The window bounds it, because the supervisor waits once its credit is used up.
-        self._output: deque[SupervisorCommandOutput] = deque()
-        self._credit = 0  # credit for output that the supervisor was granted and has not used
-        self._owed = _OUTPUT_WINDOW  # credit for output that the next `take_frames` will grant
-        self._queued = 0  # bytes of input that wait in `_frames`
-        self._sent = 0  # bytes of input that were sent, but that the supervisor has not confirmed
-        self._start_error: int | None = None  # _STARTED or an error number; None until the supervisor responds
-        self._writing = asyncio.Lock()
+        self._unsent_frames: list[bytes | memoryview] = []
+        self._open_result: int | None = None  # _STARTED or an error number; None until the supervisor responds
+        # The output window is divided among three places, and each byte of it moves through them in this order.
+        self._credit_to_grant = _OUTPUT_WINDOW  # the next `take_frames` sends it
+        self._supervisor_credit = 0  # granted, and not used yet
+        self._unread_output: deque[SupervisorCommandOutput] = deque()
+        # Input counts against its window in two places.
+        self._unsent_input_bytes = 0  # in `_unsent_frames`
+        self._unconfirmed_input_bytes = 0  # sent, but not yet passed on to the program
+        self._write_lock = asyncio.Lock()
         self.has_changed = asyncio.Event()
         self.is_closed = False
         self.code: int | None = None
@@ -223,29 +240,29 @@ class ChannelProcess:
 
     async def started(self) -> int:
         """Wait for the start, and return 0, a Linux error number or `UNKNOWN_USER`."""
-        await self._until(lambda: self._start_error is not None)
-        return self._start_error or 0
+        await self._wait_until(lambda: self._open_result is not None)
+        return self._open_result or 0
 
     async def read_out(self) -> SupervisorCommandOutput | None:
         """Return the next output, or None once the program has exited with `code`."""
-        await self._until(lambda: bool(self._output) or self.code is not None)
-        if not self._output:
+        await self._wait_until(lambda: bool(self._unread_output) or self.code is not None)
+        if not self._unread_output:
             return None
-        self._owed += len(self._output[0].data) + _FRAME_COST
-        if self._owed >= _OUTPUT_WINDOW // 4:  # grant credit in batches, not for each frame
+        self._credit_to_grant += len(self._unread_output[0].data) + _FRAME_COST
+        if self._credit_to_grant >= _OUTPUT_WINDOW // 4:  # grant credit in batches, not for each frame
             self.channel.has_frames.set()
-        return self._output.popleft()
+        return self._unread_output.popleft()
 
     async def write_in(self, data: bytes, limit: WaitLimit = nullcontext) -> None:
         """Write to the program's standard input, and wait until all of it is in the pipe."""
-        size = _INPUT_WINDOW // 4
-        async with self._writing:
+        size = _INPUT_WINDOW // 4  # of one frame
+        async with self._write_lock:
             for at in range(0, len(data), size):
-                await self._until(lambda: self._queued + self._sent + size <= _INPUT_WINDOW, limit)
+                await self._wait_until(lambda: self._pending_input_bytes + size <= _INPUT_WINDOW, limit)
                 chunk = memoryview(data)[at : at + size]
                 self._send(_INPUT, chunk)
-                self._queued += len(chunk)
-            await self._until(lambda: self._queued + self._sent == 0, limit)
+                self._unsent_input_bytes += len(chunk)
+            await self._wait_until(lambda: self._pending_input_bytes == 0, limit)
 
     async def read(self) -> bytes:
         """Return the next output, or b"" once the program has exited or the channel has ended."""
@@ -273,25 +290,25 @@ class ChannelProcess:
         Credit counts as granted, and input as sent, only when its frames are taken here. A peer that stops reading
         therefore cannot make the agent buffer more data.
         """
-        frames, self._frames = self._frames, []
-        if self._owed and not self.is_closed:
-            frames.append(_HEAD.pack(_CREDIT, self._number, self._owed))
-        self._credit = self._credit + self._owed
-        self._owed = 0
-        self._sent = self._sent + self._queued
-        self._queued = 0
+        frames, self._unsent_frames = self._unsent_frames, []
+        if self._credit_to_grant and not self.is_closed:
+            frames.append(_HEAD.pack(_CREDIT, self._number, self._credit_to_grant))
+        self._supervisor_credit += self._credit_to_grant
+        self._credit_to_grant = 0
+        self._unconfirmed_input_bytes += self._unsent_input_bytes
+        self._unsent_input_bytes = 0
         return b"".join(frames)
 
     def accept(self, kind: bytes, value: int, data: bytes) -> bool:
         """Apply a frame of the supervisor, and return whether it was valid."""
-        is_running = self._start_error == _STARTED and self.code is None
-        if kind == _OPEN and self._start_error is None and value <= UNKNOWN_USER:
-            self._start_error = value
-        elif kind in _OUTPUTS and is_running and 0 < value <= self._credit - _FRAME_COST:
-            self._credit -= value + _FRAME_COST
-            self._output.append(SupervisorCommandOutput(int(kind), data))
-        elif kind == _CREDIT and 0 < value <= self._sent:  # the supervisor has passed on this much input
-            self._sent -= value
+        is_running = self._open_result == _STARTED and self.code is None
+        if kind == _OPEN and self._open_result is None and value <= UNKNOWN_USER:
+            self._open_result = value
+        elif kind in _OUTPUTS and is_running and 0 < value <= self._supervisor_credit - _FRAME_COST:
+            self._supervisor_credit -= value + _FRAME_COST
+            self._unread_output.append(SupervisorCommandOutput(int(kind), data))
+        elif kind == _CREDIT and 0 < value <= self._unconfirmed_input_bytes:
+            self._unconfirmed_input_bytes -= value
         elif kind == _EXIT and is_running and value < 256:
             self.code = value
         else:
@@ -299,21 +316,30 @@ class ChannelProcess:
         self.has_changed.set()
         return True
 
+    @property
+    def _pending_input_bytes(self) -> int:
+        return self._unsent_input_bytes + self._unconfirmed_input_bytes
+
     def _send(self, kind: bytes, data: bytes | memoryview) -> None:
         if not self.is_closed:
-            self._frames += (_HEAD.pack(kind, self._number, len(data)), data)
+            self._unsent_frames += (_HEAD.pack(kind, self._number, len(data)), data)
             self.channel.has_frames.set()
 
-    async def _until(self, is_reached: Callable[[], bool], limit: WaitLimit = nullcontext) -> None:
+    async def _wait_until(self, is_reached: Callable[[], bool], limit: WaitLimit = nullcontext) -> None:
         """Wait until `is_reached` returns true. Raise the channel's `broken` error if that can no longer happen."""
         while not is_reached():
-            if self._start_error:
-                raise self.channel.broken(f"its container could not start a process (error {self._start_error})")
+            if self._open_result:  # an error number
+                raise self.channel.broken(f"its container could not start a process (error {self._open_result})")
             if self.channel.end_reason or self.is_closed:
                 raise self.channel.broken(self.channel.end_reason or "the program's streams were closed")
             self.has_changed.clear()
             async with limit():
                 await self.has_changed.wait()
+
+
+class _OpenChannel(NamedTuple):
+    container: str
+    channel: SupervisorChannel
 
 
 def _unexpected_output(unread: bytes, at: int) -> ConnectionError:

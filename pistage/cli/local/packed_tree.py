@@ -63,17 +63,19 @@ class PackedTree:
         self.lengths: list[int] = []
         self.untracked: dict[str, int] = {}
         self.sizes: dict[str, int] = {}
-        self.warnings = tuple(warning for one in repositories for warning in one.warnings)
+        self.warnings = tuple(warning for repository in repositories for warning in repository.warnings)
         self._sources: dict[str, _Source] = {}
-        self._add_rows(LISTING, listing_lines(_with_submodule_changes(repositories)))
+        self._add_from_memory(LISTING, listing_lines(_with_submodule_changes(repositories)))
         manifest = TreeManifest(
-            repositories=tuple(one.described for one in repositories), has_submodules=has_submodules, has_lfs=has_lfs
+            repositories=tuple(repository.described for repository in repositories),
+            has_submodules=has_submodules,
+            has_lfs=has_lfs,
         )
-        self._add_rows(MANIFEST, {b"": manifest.pack()})  # a single part, which needs no name
+        self._add_from_memory(MANIFEST, {b"": manifest.pack()})  # a single part, which needs no name
         for number, repository in enumerate(repositories):
             self._add_git_files(number, repository)
-        files = [entry for repository in repositories for entry in self._working_files(repository)]
-        files += [entry for repository in repositories for entry in self._lfs_contents(repository)]
+        files = [entry for repository in repositories for entry in self._register_working_files(repository)]
+        files += [entry for repository in repositories for entry in self._register_lfs_contents(repository)]
         self.entries += files
         self.lengths += lengths_by_path(files, _FILE_AVERAGES)
         self.size = sum(self.lengths)
@@ -87,37 +89,39 @@ class PackedTree:
     def _chunks(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Generator[bytearray, None, None]:
         with_content = (file for file in files if file.size)
         pieces = (piece for file in with_content for piece in self._sources[file.path]())
-        rest = bytearray()
+        buffer = bytearray()
         with closing(pieces):
             for length in lengths:
-                while len(rest) < length:
-                    rest += next(pieces)
-                yield rest[:length]
-                del rest[:length]
+                while len(buffer) < length:
+                    buffer += next(pieces)
+                yield buffer[:length]
+                del buffer[:length]
 
     def _add_git_files(self, number: int, repository: PackedRepository) -> None:
+        """Add the files from which the agent rebuilds the `.git` of a repository, for each checkout depth."""
         if number != _MAIN_REPOSITORY:  # the main repository's listing has already been added as the first entry
-            self._add_rows(git_file(number, LISTING), listing_lines(repository.listing))
-        self._add_rows(git_file(number, "committed"), listing_lines(repository.committed))
-        for one in repository.histories:
-            lines = sorted(os.fsencode(f"{name} {ref}\n") for ref, name in one.history.refs.items())
-            self._add_rows(git_file(number, f"refs-{one.depth}"), {line: line for line in lines})
-            if one.pack is not None:
-                path = git_file(number, f"pack-{one.depth}")
-                self._add(path, one.pack.parts, partial(_read_pack, one.pack))
-                history = f"{os.fsdecode(repository.described.prefix)}.git for checkout.depth: {one.depth}"
-                self.sizes[history] = self.sizes.pop(path)  # messages show `history` instead of the internal path
+            self._add_from_memory(git_file(number, LISTING), listing_lines(repository.listing))
+        self._add_from_memory(git_file(number, "committed"), listing_lines(repository.committed))
+        for packed in repository.histories:
+            ref_lines = sorted(os.fsencode(f"{name} {ref}\n") for ref, name in packed.history.refs.items())
+            self._add_from_memory(git_file(number, f"refs-{packed.depth}"), {line: line for line in ref_lines})
+            if packed.pack is not None:
+                path = git_file(number, f"pack-{packed.depth}")
+                self._add_in_parts(path, packed.pack.parts, partial(_read_pack, packed.pack))
+                shown_name = f"{os.fsdecode(repository.described.prefix)}.git for checkout.depth: {packed.depth}"
+                self.sizes[shown_name] = self.sizes.pop(path)
 
-    def _add_rows(self, path: str, rows: Mapping[bytes, bytes]) -> None:
-        """Add a file that consists of the values of `rows`. The keys only name the parts for `_add`."""
-        sizes = {key: len(row) for key, row in rows.items()}
-        content = b"".join(rows.values())
-        self._add(path, sizes, lambda: [content])
+    def _add_from_memory(self, path: str, parts: Mapping[bytes, bytes]) -> None:
+        """Add a generated file, given as the contents of its parts by their names."""
+        sizes = {name: len(part) for name, part in parts.items()}
+        content = b"".join(parts.values())
+        self._add_in_parts(path, sizes, lambda: [content])
 
-    def _add(self, path: str, parts: Mapping[bytes, int], source: _Source) -> None:
+    def _add_in_parts(self, path: str, parts: Mapping[bytes, int], source: _Source) -> None:
         """Add a file that consists of `parts`, given as names and sizes.
 
-        The parts are cut into blocks as if they were files with those names, so a changed part affects few blocks.
+        The parts are cut into blocks as if they were files with those names, so a changed part affects few blocks. For
+        example, each line of a listing is a part, named by its path.
         """
         self.entries.append(BundleEntry(path=path, size=sum(parts.values())))
         self.sizes[path] = self.entries[-1].size
@@ -125,32 +129,33 @@ class PackedTree:
         self.lengths += lengths_by_path(named, _GIT_AVERAGES)
         self._sources[path] = source
 
-    def _working_files(self, repository: PackedRepository) -> list[BundleEntry]:
+    def _register_working_files(self, repository: PackedRepository) -> list[BundleEntry]:
+        """Record the sources and sizes of a repository's working files, and return their entries."""
         prefix = os.fsdecode(repository.described.prefix)
         self.untracked |= {prefix + path: size for path, size in repository.untracked.items()}
         entries = []
         for name, row in repository.listing.items():
             path = os.fsdecode(name)
-            place = f"{FILES}{prefix}{path}"
+            entry_path = f"{FILES}{prefix}{path}"
             if (file := repository.files.get(path)) is not None:
                 mode = 0o755 if row.startswith(EXECUTABLE.encode()) else 0o644
-                entries.append(BundleEntry(path=place, mode=mode, size=file.size))
-                self._sources[place] = file.pieces
+                entries.append(BundleEntry(path=entry_path, mode=mode, size=file.size))
+                self._sources[entry_path] = file.pieces
             elif (target := repository.links.get(path)) is not None:
-                entries.append(BundleEntry(path=place, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
+                entries.append(BundleEntry(path=entry_path, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
             else:  # a submodule
-                entries.append(BundleEntry(path=place, kind=FileKind.DIRECTORY, mode=0o755))
+                entries.append(BundleEntry(path=entry_path, kind=FileKind.DIRECTORY, mode=0o755))
             # A working file may have the same name as an internal entry, such as `LISTING`. Their sizes then add up.
             self.sizes[prefix + path] = self.sizes.get(prefix + path, 0) + entries[-1].size
         return entries
 
-    def _lfs_contents(self, repository: PackedRepository) -> list[BundleEntry]:
+    def _register_lfs_contents(self, repository: PackedRepository) -> list[BundleEntry]:
         prefix = os.fsdecode(repository.described.prefix)
         entries = []
         for path, file in sorted(repository.lfs.items()):
-            place = f"{LFS_CONTENTS}{prefix}{path}"
-            entries.append(BundleEntry(path=place, size=file.size))
-            self._sources[place] = file.pieces
+            entry_path = f"{LFS_CONTENTS}{prefix}{path}"
+            entries.append(BundleEntry(path=entry_path, size=file.size))
+            self._sources[entry_path] = file.pieces
             self.sizes[prefix + path] += file.size
         return entries
 
@@ -175,8 +180,8 @@ async def pack_tree(
             )
         except OSError as error:
             raise PistageError(Code.CONFLICT, f"cannot pack the working tree: {error}") from None
-        has_submodules = any(one.has_submodules for one in checkouts)
-        has_lfs = any(one.has_lfs for one in checkouts)
+        has_submodules = any(checkout.has_submodules for checkout in checkouts)
+        has_lfs = any(checkout.has_lfs for checkout in checkouts)
         yield await run_in_thread(partial(PackedTree, repositories, has_submodules=has_submodules, has_lfs=has_lfs))
 
 
@@ -196,12 +201,12 @@ async def _pack_repositories(
         if check_sizes is not None:
             check_sizes(sizes)
 
-    submodule_depths = frozenset(one.depth for one in checkouts if one.has_submodules)
-    want = partial(
-        WantedRepository, has_submodules=bool(submodule_depths), has_lfs=any(one.has_lfs for one in checkouts)
+    submodule_depths = frozenset(checkout.depth for checkout in checkouts if checkout.has_submodules)
+    describe_repository = partial(
+        WantedRepository, has_submodules=bool(submodule_depths), has_lfs=any(checkout.has_lfs for checkout in checkouts)
     )
-    main_depths = frozenset(one.depth for one in checkouts or [Checkout()])
-    waiting = [want(prefix="", commit=git.commit, remote_name=remote_name, depths=main_depths)]
+    main_depths = frozenset(checkout.depth for checkout in checkouts or [Checkout()])
+    waiting = [describe_repository(prefix="", commit=git.commit, remote_name=remote_name, depths=main_depths)]
     packed = []
     for number, wanted in enumerate(waiting):  # submodules are appended during the loop
         directory = scratch / str(number)
@@ -212,7 +217,11 @@ async def _pack_repositories(
         for path in submodules.fetched:
             commit = await LocalRepository(repository.top / path, _GIT_S).head()
             depths = submodule_depths if submodules.is_shallow(path) else frozenset({_FULL_HISTORY})
-            waiting.append(want(prefix=f"{wanted.prefix}{path}/", commit=commit, remote_name="origin", depths=depths))
+            waiting.append(
+                describe_repository(
+                    prefix=f"{wanted.prefix}{path}/", commit=commit, remote_name="origin", depths=depths
+                )
+            )
     return packed
 
 
@@ -226,13 +235,13 @@ def _with_submodule_changes(repositories: Sequence[PackedRepository]) -> Listing
     algorithm = "sha256" if main.described.is_sha256 else "sha1"
     listing = dict(main.listing)
     for path in map(os.fsencode, main.submodules.fetched):
-        inside = [one for one in submodules if one.described.prefix.startswith(path + b"/")]
+        inside = [submodule for submodule in submodules if submodule.described.prefix.startswith(path + b"/")]
         # `committed` is the difference from HEAD. A repository without commits has no HEAD, and counts as changed.
-        if any(one.committed or not one.described.commit for one in inside):
+        if any(submodule.committed or not submodule.described.commit for submodule in inside):
             lines = [listing[path]]
-            for one in inside:
-                lines.append(one.described.prefix)
-                lines.extend(listing_lines(one.listing).values())
+            for submodule in inside:
+                lines.append(submodule.described.prefix)
+                lines.extend(listing_lines(submodule.listing).values())
             changes = b"".join(lines)
             listing[path] = row_of(SUBMODULE.encode(), object_id(algorithm, b"commit", len(changes), [changes]))
     return listing

@@ -3,26 +3,33 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 from pistage.core.cron.expressions import Cron, Dialect
 from pistage.value import Frozen
 
-#: For each field, starting with seconds: its name, its number of values, and the unit at which a step restarts.
+
+class _CronField(NamedTuple):
+    name: str
+    size: int  # the number of its values
+    step_unit: str
+    restarts_every: str  # the next larger unit, at which a step starts over
+
+
+#: A field's "place" is its index here. An expression's fields are in the same order.
 _FIELDS: Final = (
-    ("second", 60, "minute"),
-    ("minute", 60, "hour"),
-    ("hour", 24, "day"),
-    ("day of the month", 31, "month"),
-    ("month", 12, "year"),
-    ("day of the week", 7, "week"),
+    _CronField("second", 60, "seconds", "minute"),
+    _CronField("minute", 60, "minutes", "hour"),
+    _CronField("hour", 24, "hours", "day"),
+    _CronField("day of the month", 31, "days", "month"),
+    _CronField("month", 12, "months", "year"),
+    _CronField("day of the week", 7, "days", "week"),
 )
-_UNITS: Final = ("seconds", "minutes", "hours", "days", "months", "days")  # of a step in each field
 _MINUTE_PLACE: Final = 1
 _WEEKDAY_PLACE: Final = 5
 _DAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
-_INSTEAD_MAX: Final = 4  # maximum number of expressions suggested for one interval; more would be impractical
+_SUGGESTIONS_MAX: Final = 4  # maximum number of expressions suggested for one interval; more would be impractical
 
 
 class CronStepWarning(Frozen, kw_only=False):
@@ -46,27 +53,9 @@ def cron_step_warnings(cron: Cron) -> tuple[CronStepWarning, ...]:
     fields = (cron.seconds, cron.minutes, cron.hours, cron.days, cron.months, cron.weekdays)
     warnings = []
     for place, field in enumerate(fields):
-        part = parts[place]
-        name, size, larger = _FIELDS[place]
-        found = re.fullmatch(r"(\*|[0-9A-Z]*)/([0-9]+)", part)  # START/STEP, such as `*/45` or `MON/4`
-        if found is None:
-            continue
-        step = int(found[2])
-        is_misleading = 2 * step > size and step != size
-        if not is_misleading:
-            continue
-        # Day names mean the same in every dialect, but day numbers do not.
-        values = [_DAYS[value] if place == _WEEKDAY_PLACE else value for value in sorted(field.values)]
-        fires = " and ".join(map(str, values)) + (" only" if len(values) == 1 else "")
-        plain = [*parts[:place], ",".join(map(str, values)), *parts[place + 1 :]]
-        shown = _expression_of(plain, cron.dialect)
-        warnings.append(
-            CronStepWarning(
-                f"the {name} field '{part}' means {fires}, not every {step} {_UNITS[place]}:"
-                f" a step restarts every {larger}",
-                interval_hint(parts, place, step, cron.dialect) or f"if that is intended, write '{shown}'",
-            )
-        )
+        step = _misleading_step(parts[place], _FIELDS[place].size)
+        if step is not None:
+            warnings.append(_warning_for(parts, place, step, field.values, cron.dialect))
     return tuple(warnings)
 
 
@@ -79,8 +68,8 @@ def interval_hint(parts: Sequence[str], place: int, step: int, dialect: Dialect 
     """
     if place > _MINUTE_PLACE or parts[place + 1] != "*":
         return None
-    _, size, _ = _FIELDS[place]
-    _, larger_size, _ = _FIELDS[place + 1]
+    size = _FIELDS[place].size
+    larger_size = _FIELDS[place + 1].size
     cycle = size * larger_size  # the minutes of a day, or the seconds of an hour
     if cycle % step:
         return None
@@ -89,14 +78,40 @@ def interval_hint(parts: Sequence[str], place: int, step: int, dialect: Dialect 
     larger_by_value: dict[int, list[int]] = {}
     for time in range(0, cycle, step):
         larger_by_value.setdefault(time % size, []).append(time // size)
-    if len(larger_by_value) > _INSTEAD_MAX:
+    if len(larger_by_value) > _SUGGESTIONS_MAX:
         return None
     crontabs = []
     for value, larger_values in larger_by_value.items():
         fields = [*parts[:place], str(value), _spaced_field(larger_values, larger_size), *parts[place + 2 :]]
         crontabs.append(f"'{_expression_of(fields, dialect)}'")
     schedules = "" if len(crontabs) == 1 else f"{len(crontabs)} schedules, "
-    return f"for every {step} {_UNITS[place]} write {schedules}{' and '.join(crontabs)}"
+    return f"for every {step} {_FIELDS[place].step_unit} write {schedules}{' and '.join(crontabs)}"
+
+
+def _misleading_step(part: str, size: int) -> int | None:
+    """Return the step of a field such as `*/45` or `MON/4` if it is misleading for a field with `size` values."""
+    found = re.fullmatch(r"(\*|[0-9A-Z]*)/([0-9]+)", part)
+    if found is None:
+        return None
+    step = int(found[2])
+    return step if 2 * step > size and step != size else None
+
+
+def _warning_for(
+    parts: Sequence[str], place: int, step: int, values: Iterable[int], dialect: Dialect
+) -> CronStepWarning:
+    """Build the warning for the field at `place`, whose `step` makes it fire at `values`."""
+    field = _FIELDS[place]
+    # Day names mean the same in every dialect, but day numbers do not.
+    names = [_DAYS[value] if place == _WEEKDAY_PLACE else str(value) for value in sorted(values)]
+    fires = " and ".join(names) + (" only" if len(names) == 1 else "")
+    message = (
+        f"the {field.name} field '{parts[place]}' means {fires}, not every {step} {field.step_unit}:"
+        f" a step restarts every {field.restarts_every}"
+    )
+    without_step = _expression_of([*parts[:place], ",".join(names), *parts[place + 1 :]], dialect)
+    hint = interval_hint(parts, place, step, dialect) or f"if that is intended, write '{without_step}'"
+    return CronStepWarning(message, hint)
 
 
 def _expression_of(fields: Sequence[str], dialect: Dialect) -> str:

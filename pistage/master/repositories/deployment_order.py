@@ -11,18 +11,13 @@
 A deployment waits while the Git history that these rules need cannot be read. Its *rivals* are the deployments that
 have begun in the environment and that it is compared with, latest start first.
 
-Other terms:
+In a `DeploymentCase`, `own` is the waiting deployment, and `begun` lists the environment's started deployments. `head`
+is the latest commit of the run's ref, and `default_head` that of the default branch. In the verdict, the text
+`question` is for the runner of rule 4, and the text `doubt` for the admin of rule 5.
 
-- In a `DeploymentCase`, `own` is the waiting deployment, and `begun` lists the environment's started deployments.
-  `head` is the latest commit of the run's ref, and `default_head` that of the default branch. `fence` is the version
-  of the environment's history and rule that was read. The verdict is valid only for that version.
-- A deployment is *protected* if it is of the default branch, or if the environment's rule allows it. `home` is the
-  repository of the last protected one. From then on, only its default branch may deploy, unless a rule is set.
-- `age` identifies a run with its retries. Despite its name, it is higher for a newer run.
+- A deployment is *protected* if it is of the default branch, or if the environment's rule allows it.
 - A *preview* is an environment named `review/...`. A *retirement* is a task with `retires`, which tears one down.
 - A *part* is one of several components that different tasks deploy to one environment, such as an API and a website.
-- In a verdict, a `question` asks a user with the role `runner` to confirm (rule 4), and a `doubt` asks an admin
-  (rule 5). Each is a text, which is "" if there is nothing to ask.
 """
 
 from __future__ import annotations
@@ -36,13 +31,12 @@ from pistage.core import limits
 from pistage.core.commands import DeploymentVerdict
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.core.reasons import problem_text
-from pistage.core.repositories.environments import PREVIEWS, SHARED
-from pistage.core.repositories.ref_rules import ref_options, ref_text
+from pistage.core.repositories.environments import PREVIEWS
 from pistage.core.repositories.releases import OrderedDeployment, since_retirement
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
+from pistage.master.repositories.deployment_refusals import refusal_of
 from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase
-from pistage.remedies import RemedyCode
 from pistage.value import replace
 
 _UNTRUSTED: Final = "an untrusted run never deploys; deploy from a branch of the repository, or skip this with `when`"
@@ -74,12 +68,14 @@ class Ancestry(Protocol):
         """
 
 
-class _CommitOrder(Enum):
-    """How a waiting deployment compares with a rival."""
+class _Relation(Enum):
+    """How a waiting deployment relates to a rival."""
 
-    DESCENDS_FROM_RIVAL = auto()
-    RIVAL_IS_NEWER = auto()
     NO_CONFLICT = auto()
+    DESCENDS_FROM_RIVAL = auto()  # its commit contains the rival's
+    RIVAL_IS_NEWER = auto()  # by their commits, or else by their runs
+    OVERRULED = auto()  # the rival takes precedence because of a rollback, whatever the order of the commits
+    SPARES_LATER_ROLLBACK = auto()  # the rival is a later rollback, which the deployment would not undo
 
 
 async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
@@ -87,6 +83,7 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
 
     `ancestry` is used to compare commits in the Git history. It is None for a run without a repository.
     """
+    # The verdict is valid only for the version of the environment's history and rule that was read, `fence`.
     verdict = DeploymentVerdict(run_id=case.run_id, position=case.position, fence=case.fence)
     if case.is_untrusted:
         return replace(verdict, refusal=_UNTRUSTED)
@@ -106,17 +103,17 @@ async def _verdict_of_trusted_run(
     has_rule = bool(case.rule.repositories)
     is_protected = has_rule or await _is_of_default_branch(case, ancestry)
     if not _may_deploy(case, is_protected=is_protected):
-        refusal = _refusal_of(case)
+        refusal = refusal_of(case)
         return replace(verdict, refusal=f"{refusal.message}; {refusal.hint}", refusal_problem=problem_text(refusal))
 
-    if superseded := _superseded_in_preview(case):
+    if superseded := _superseded_by_retirement_rule(case):
         return replace(verdict, superseded=superseded)
     if case.own.is_retirement:
         # The retirement is allowed. It is not marked as protected, which would keep other refs out afterwards.
         return verdict
 
     case = replace(case, begun=since_retirement(case.begun))  # earlier deployments have been torn down
-    rivals = await _with_current_names(case, ancestry)
+    rivals = await _with_current_repository_name(case, ancestry)
     if is_protected and not has_rule:  # other refs never supersede the default branch
         rivals = [rival for rival in rivals if rival.is_protected]
     verdict = await _compare_with_rivals(case, rivals, ancestry, verdict)
@@ -128,7 +125,7 @@ async def _verdict_of_trusted_run(
     if not doubt and ancestry is not None:  # the remaining checks of rules 4 and 5 need the Git history
         dropped = await _dropped_commits_text(case, rivals, ancestry)
         question = f"{question} {dropped}".strip()
-        if await _may_precede_unknown(case, rivals, ancestry):
+        if await _may_precede_history(case, rivals, ancestry):
             doubt = _UNKNOWN
     return replace(verdict, is_protected=is_protected, doubt=doubt, question=question)
 
@@ -143,6 +140,7 @@ async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None)
 
 
 def _may_deploy(case: DeploymentCase, *, is_protected: bool) -> bool:
+    """Apply the environment's rule. Without one, it is for `home`, the last protected deployment's repository."""
     if case.rule.repositories:
         return case.rule.allows(case.repository_id, case.ref)
     if case.home is None:  # any trusted run may deploy where no default branch ever has
@@ -150,77 +148,7 @@ def _may_deploy(case: DeploymentCase, *, is_protected: bool) -> bool:
     return is_protected and case.home == case.own.repository
 
 
-def _refusal_of(case: DeploymentCase) -> PistageError:
-    """Explain why a run may not deploy to its environment, and what an admin can do about it."""
-    source = f"{ref_text(case.ref)} of {case.own.repository}" if case.repository_id else "a run without a repository"
-    if case.rule.names_another(case.own.repository, case.repository_id):
-        why = "whose rule names an earlier repository of that name, which was removed"
-        hint = f"if it is the same one, ask an admin to save the rule again with {_set_command(case, [])}"
-        code = RemedyCode.RENEW_ENVIRONMENT_RULE
-    else:
-        allowed = case.rule.text if case.rule.repositories else f"the default branch of {case.home} and its tags"
-        why = f"which is for {allowed}"
-        hint = f"deploy from there, or ask an admin {_rule_change(case)}"
-        code = RemedyCode.CHANGE_ENVIRONMENT_RULE
-    remedy = code.of(environment=case.environment, repository=case.scope or case.own.repository or "")
-    message = f"{source} may not deploy to {case.environment!r}, {why}"
-    return PistageError(Code.FORBIDDEN, message, hint=hint, remedy=remedy)
-
-
-def _rule_change(case: DeploymentCase) -> str:
-    """Say what an admin can do so that a refused run may deploy."""
-    repository = case.own.repository
-    has_rule = bool(case.rule.repositories)
-    owners = case.rule.repositories if has_rule else (case.home or "",)
-    # `scope` is the repository that the environment belongs to, or `SHARED` if the whole project uses it.
-    has_one_other_owner = len(owners) == 1 and repository not in owners
-    if case.repository_id and case.scope == SHARED and has_one_other_owner:
-        options = ["--no-shared"] if has_rule else ["--no-shared", "--repo", owners[0]]
-        return f"to give each repository its own with {_set_command(case, options)}"
-    is_of_other_repository = case.scope not in {SHARED, repository}
-    if case.repository_id and is_of_other_repository and not has_rule:
-        options = ["--repo", repository or "", "--branch", case.default_branch]
-        return f"to hand it over with {_set_command(case, options)}"
-    return f"to allow it with {_allowing_command(case)}"
-
-
-def _allowing_command(case: DeploymentCase) -> str:
-    """Return a `pistage environment set` command that would allow this run to deploy, for an error hint.
-
-    That command replaces the environment's whole access rule. The suggestion therefore repeats the current rule, and
-    adds the run's ref or repository.
-
-    If the rule allows neither the ref nor the repository, the command is suggested without options and the admin has to
-    choose. Adding both would allow every combination of the listed refs and repositories.
-    """
-    rule = case.rule
-    repository = case.own.repository
-    more = []
-    if case.repository_id in rule.repository_ids:  # only the ref is missing from the rule
-        more = ref_options(case.ref)
-    elif repository and rule.repository_ids and rule.allows(rule.repository_ids[0], case.ref):
-        # A listed repository could deploy this ref, so only the run's repository is missing from the rule.
-        more = ["--repo", repository]
-    return _set_command(case, more) if more else "pistage environment set"
-
-
-def _set_command(case: DeploymentCase, more: Sequence[str]) -> str:
-    """Return the `pistage environment set` command that repeats the current rule, with `more` arguments."""
-    rule = case.rule
-    values_by_option = {
-        "--repo": rule.repositories,
-        "--branch": rule.branches,
-        "--tag": rule.tags,
-        "--approved-by": rule.approved_by,
-    }
-    arguments = []
-    for option, values in values_by_option.items():
-        for value in values:
-            arguments += [option, value]
-    return f"`pistage environment set {shlex.quote(case.environment)} {shlex.join([*arguments, *more])}`"
-
-
-def _superseded_in_preview(case: DeploymentCase) -> str:
+def _superseded_by_retirement_rule(case: DeploymentCase) -> str:
     """Explain why a retirement is obsolete, or why it makes a deployment obsolete. Return "" if neither applies.
 
     A retirement deploys no commit, so only the order in which the runs were created counts. For the retirement by a
@@ -237,10 +165,10 @@ def _superseded_in_preview(case: DeploymentCase) -> str:
 
 def _was_created_later(rival: OrderedDeployment, case: DeploymentCase) -> bool:
     """Return whether the run of `rival` is newer than the waiting one. A retry counts as its original run."""
-    return rival.age > case.own.age
+    return rival.age > case.own.age  # despite its name, `age` is higher for a newer run
 
 
-async def _with_current_names(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:
+async def _with_current_repository_name(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:
     """Return an environment's started deployments, adjusted for renames of this run's repository.
 
     Deployments that were recorded under a former repository name get the current name, so that their commits can be
@@ -271,76 +199,60 @@ async def _compare_with_rivals(
     Checking the latest rival is not enough, because "newer" is not transitive: some pairs are ordered by their commits,
     and others by their runs. So all rivals are checked, back to the task's last rollback before this run.
     """
-    own = case.own
     doubt = ""
     question = ""
-    # `is_ahead` saves Git queries. Suppose that this task deployed the commit A and then B, and `own` descends from B.
-    # B was allowed after A, so B is not an ancestor of A. Then `own` cannot be an ancestor of A either. Once the loop
-    # has passed such a B, it need not ask Git whether `own` is an ancestor of an earlier rival.
+    # `is_ahead` saves Git queries. Suppose that this task deployed the commit A and then B, and the waiting commit
+    # descends from B. B was allowed after A, so B is not an ancestor of A, and then the waiting commit is not either.
     is_ahead = False
     for at, rival in enumerate(rivals):
-        is_same_task = rival.has_task_of(own)
-        started_before_rival = rivals[at + 1 :]  # the latest start comes first
-        is_overruled = _is_overruled(case, rival, before=started_before_rival)
+        try:
+            relation = await _relation_to(case, rival, ancestry, before=rivals[at + 1 :], is_ahead=is_ahead)
+        except PistageError as problem:
+            _raise_if_temporary(problem)
+            doubt = doubt or _not_comparable_text(rival.title, problem)
+            relation = _Relation.NO_CONFLICT
 
-        # First find out whether the rival takes precedence. If so, `newer` describes the rival.
-        newer = ""
-        if is_overruled:
-            newer = _started_later_text(rival)
-        elif rival.is_rollback and _was_created_later(rival, case):
-            # `own` would not undo this rollback. But a rollback goes back in the Git history, so the reasoning behind
-            # `is_ahead` does not hold for the deployments before it.
-            is_ahead = False
-        elif _needs_ordering(case, rival, is_ahead=is_ahead):
-            order, new_doubt = await _order_or_doubt(case, rival, ancestry, is_ahead=is_ahead)
-            doubt = doubt or new_doubt
-            if order is _CommitOrder.RIVAL_IS_NEWER:
-                newer = f"{rival.title}, which is newer"
-            elif order is _CommitOrder.DESCENDS_FROM_RIVAL and is_same_task:
+        is_same_task = rival.has_task_of(case.own)
+        match relation:
+            case _Relation.OVERRULED | _Relation.RIVAL_IS_NEWER if is_same_task:
+                superseded = _superseded_text(case, rival, relation, rivals)
+                return replace(verdict, superseded=superseded, superseded_by=rival.run_id)
+            case _Relation.OVERRULED | _Relation.RIVAL_IS_NEWER:
+                question = question or _other_task_question(rival, relation)
+            case _Relation.DESCENDS_FROM_RIVAL if is_same_task:
                 is_ahead = True
-
-        # Then act on it: the same task supersedes `own`, while another task only raises a question.
-        if newer and is_same_task:
-            hint = _redeploy_hint(case, rival, rivals) if is_overruled else _ROLLBACK_HINT
-            superseded = f"superseded in {case.environment!r} by {newer}{hint}"
-            return replace(verdict, superseded=superseded, superseded_by=rival.run_id)
-        if newer and not question:
-            question = (
-                f"Another task, {rival.task!r}, has deployed there in {newer}. Approve if this deploys another part."
-            )
+            case _Relation.SPARES_LATER_ROLLBACK:
+                is_ahead = False  # a rollback goes back in the Git history, which breaks the reasoning above
         if _ends_comparison(case, rival):
             break
     return replace(verdict, doubt=doubt, question=question)
 
 
-def _needs_ordering(case: DeploymentCase, rival: OrderedDeployment, *, is_ahead: bool) -> bool:
-    """Return whether `_order_of` must be asked if `rival` is newer than the waiting deployment."""
+async def _relation_to(
+    case: DeploymentCase,
+    rival: OrderedDeployment,
+    ancestry: Ancestry | None,
+    *,
+    before: Sequence[OrderedDeployment],
+    is_ahead: bool,
+) -> _Relation:
+    """Compare the waiting deployment with one rival. `before` lists the deployments that began before that rival."""
+    if _is_overruled(case, rival, before=before):
+        return _Relation.OVERRULED
+    is_rival_later = _was_created_later(rival, case)
+    if rival.is_rollback and is_rival_later:
+        return _Relation.SPARES_LATER_ROLLBACK
     if case.own.is_rollback:  # its commit is meant to be older
-        return False
-    # `is_ahead` rules out only the ordinary deployments of runs that are not newer.
-    return _was_created_later(rival, case) or rival.is_rollback or not is_ahead
+        return _Relation.NO_CONFLICT
+    if is_ahead and not is_rival_later and not rival.is_rollback:
+        return _Relation.NO_CONFLICT
+    return await _order_of(case, rival, ancestry, is_ahead=is_ahead)
 
 
 def _ends_comparison(case: DeploymentCase, rival: OrderedDeployment) -> bool:
     """Return whether an ordinary deployment need look no further back than `rival`, an earlier rollback of its task."""
     is_earlier_rollback = rival.is_rollback and not _was_created_later(rival, case)
     return is_earlier_rollback and rival.has_task_of(case.own) and not case.own.is_rollback
-
-
-async def _order_or_doubt(
-    case: DeploymentCase, rival: OrderedDeployment, ancestry: Ancestry | None, *, is_ahead: bool
-) -> tuple[_CommitOrder, str]:
-    """Return the result of `_order_of` and "". If a commit is gone for good, return no conflict and a doubt."""
-    try:
-        return await _order_of(case, rival, ancestry, is_ahead=is_ahead), ""
-    except PistageError as problem:
-        _raise_if_temporary(problem)
-        return _CommitOrder.NO_CONFLICT, _not_comparable_text(rival.title, problem)
-
-
-def _started_later_text(rival: OrderedDeployment) -> str:
-    clause = "a rollback that was" if rival.is_rollback else "which was"
-    return f"{rival.title}, {clause} started later"
 
 
 def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, *, before: Sequence[OrderedDeployment]) -> bool:
@@ -390,7 +302,7 @@ def _would_undo_rollback(
 
 async def _order_of(
     case: DeploymentCase, rival: OrderedDeployment, ancestry: Ancestry | None, *, is_ahead: bool
-) -> _CommitOrder:
+) -> _Relation:
     """Order a deployment and `rival` by their commits, or else by their runs.
 
     `is_ahead` means that the deployment's commit is already known not to be an ancestor of the rival's.
@@ -399,24 +311,24 @@ async def _order_of(
     is_same_repository = own.repository == rival.repository
     is_same_commit = is_same_repository and own.commit == rival.commit
     if is_same_commit and own.commit and not rival.has_task_of(own):
-        return _CommitOrder.NO_CONFLICT  # two parts of one commit
+        return _Relation.NO_CONFLICT  # two parts of one commit
 
     # A preview follows the latest commit of its ref, also after a force push.
     is_same_ref = is_same_repository and own.ref == rival.ref
     is_preview_of_ref = case.environment.startswith(PREVIEWS) and is_same_ref
     if is_preview_of_ref and not is_same_commit and case.head in {own.commit, rival.commit}:
-        return _CommitOrder.NO_CONFLICT if own.commit == case.head else _CommitOrder.RIVAL_IS_NEWER
+        return _Relation.NO_CONFLICT if own.commit == case.head else _Relation.RIVAL_IS_NEWER
 
     # The Git history can order only two different commits of one repository.
     git = ancestry if is_same_repository and not is_same_commit else None
     if git is not None and await git.is_ancestor(rival.commit, own.commit):
-        return _CommitOrder.DESCENDS_FROM_RIVAL
+        return _Relation.DESCENDS_FROM_RIVAL
     if _was_created_later(rival, case):
-        return _CommitOrder.RIVAL_IS_NEWER
+        return _Relation.RIVAL_IS_NEWER
     if git is None or is_ahead or _returns_to_default_branch(case, rival):
-        return _CommitOrder.NO_CONFLICT
+        return _Relation.NO_CONFLICT
     is_ancestor_of_rival = await git.is_ancestor(own.commit, rival.commit)
-    return _CommitOrder.RIVAL_IS_NEWER if is_ancestor_of_rival else _CommitOrder.NO_CONFLICT
+    return _Relation.RIVAL_IS_NEWER if is_ancestor_of_rival else _Relation.NO_CONFLICT
 
 
 def _returns_to_default_branch(case: DeploymentCase, rival: OrderedDeployment) -> bool:
@@ -424,6 +336,26 @@ def _returns_to_default_branch(case: DeploymentCase, rival: OrderedDeployment) -
     own = case.own
     is_default_head = own.ref == BRANCHES + case.default_branch and own.commit == case.default_head
     return case.is_by_person and is_default_head and own.ref != rival.ref
+
+
+def _superseded_text(
+    case: DeploymentCase, rival: OrderedDeployment, relation: _Relation, rivals: Sequence[OrderedDeployment]
+) -> str:
+    hint = _redeploy_hint(case, rival, rivals) if relation is _Relation.OVERRULED else _ROLLBACK_HINT
+    return f"superseded in {case.environment!r} by {_describe_winner(rival, relation)}{hint}"
+
+
+def _other_task_question(rival: OrderedDeployment, relation: _Relation) -> str:
+    winner = _describe_winner(rival, relation)
+    return f"Another task, {rival.task!r}, has deployed there in {winner}. Approve if this deploys another part."
+
+
+def _describe_winner(rival: OrderedDeployment, relation: _Relation) -> str:
+    """Name a rival that takes precedence, and say why it does."""
+    if relation is _Relation.RIVAL_IS_NEWER:
+        return f"{rival.title}, which is newer"
+    clause = "a rollback that was" if rival.is_rollback else "which was"
+    return f"{rival.title}, {clause} started later"
 
 
 def _redeploy_hint(case: DeploymentCase, rival: OrderedDeployment, rivals: Sequence[OrderedDeployment]) -> str:
@@ -472,7 +404,7 @@ def _replaced_commits(own: OrderedDeployment, rivals: Sequence[OrderedDeployment
     return {one.commit: one.title for one in latest if one.commit != own.commit}
 
 
-async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> bool:
+async def _may_precede_history(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> bool:
     """Return whether deploying a commit could undo a newer deployment whose record has been deleted.
 
     The environment's deployment records go back only to the time `case.known_since`. The commit is safe to deploy if it

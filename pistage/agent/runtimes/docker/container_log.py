@@ -3,9 +3,9 @@
 The agent has two sources of output: it receives it live while it is attached to the container, and it can read the
 engine's log. Output can be lost in three ways:
 
-1. The engine has an outage, which names in the code call an "absence". It loses what it had read from the container
-   but not yet logged. Both sources are prefixes of the real output, so the longer one is used, followed by a gap.
-   Message timestamps show which output came before the outage.
+1. The engine has an outage (an "absence" in public names). It loses what it had read from the container but not yet
+   logged. Both sources are prefixes of the real output, so the longer one is used, followed by a gap. Message
+   timestamps show which output came before the outage.
 2. The engine's log driver is still far behind when the container exits. See `may_be_truncated`.
 3. An attached client stops reading, which blocks the container's pipes. See `may_have_been_blocked`.
 
@@ -19,6 +19,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
+from enum import Enum, auto
 
 from pistage.agent.journal.entries import JournalError
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, AttemptNotes, Sink
@@ -33,6 +34,10 @@ _TAIL_BYTES = 64 * limits.KIB
 #: Docker closes a container's log ten seconds after the exit at the earliest, and drops what it has not logged by then.
 _LOG_GRACE_S = 9.0  # those ten seconds, minus a margin
 _SETTLE_S = 0.5  # a line that is unchanged after this time has been written completely
+
+
+#: A message of the engine's log: the number of its stream, and its text, which starts with a timestamp.
+_Message = tuple[int, bytes]
 
 
 class ReceivedOutput:
@@ -57,20 +62,28 @@ class ReceivedOutput:
         return b"".join(self._pieces)[-_TAIL_BYTES:]
 
 
-class _Absence(Frozen, kw_only=False):
+class _ReadMode(Enum):
+    """How a pass over the log ends."""
+
+    TO_END = auto()  # after the last message that is there
+    FOLLOW = auto()  # it waits for further messages
+    POLL = auto()  # like `TO_END`, but a last message that may be incomplete is withheld
+
+
+class _Outage(Frozen, kw_only=False):
     """An engine outage: when it started (UTC nanoseconds on the agent's clock), and the output received until then."""
 
     at_ns: int
-    heard: Mapping[int, ReceivedOutput]  # what the attached agent had received, by stream number
+    received: Mapping[int, ReceivedOutput]  # what the attached agent had received, by stream number
 
 
-class _Walk(Mutable, kw_only=False):
+class _StreamCursor(Mutable, kw_only=False):
     """The read position of one stream (stdout or stderr) in the container's log."""
 
     stream: int
-    mender: LineReassembler  # turns log messages back into the original output
+    reassembler: LineReassembler  # turns log messages back into the original output
     offset: int = 0  # offset of the next output, from the command's start
-    crossed: int = 0  # number of outages passed so far
+    outages_passed: int = 0
 
 
 class ContainerLog(Mutable, kw_only=False):
@@ -91,19 +104,19 @@ class ContainerLog(Mutable, kw_only=False):
     loses_newlines: bool  # the engine drops some newlines, which `LineReassembler` restores
     outlives_engine: bool
     tears_lines: bool = False
-    _absences: list[_Absence] = field(default_factory=list)
+    _outages: list[_Outage] = field(default_factory=list)
     _outages_reported: int = 0  # number of outages reported to the sink
     # For each stream, the offset up to which the sink's output came from the log.
     _copied_from_log: dict[int, int] = field(default_factory=dict)
-    _walks: dict[int, _Walk] = field(default_factory=dict)
-    _last: tuple[int, bytes] | None = None  # the stream and message that `_read` last processed
-    _unconfirmed: tuple[int, bytes] | None = None  # the last message of the previous poll
+    _walks: dict[int, _StreamCursor] = field(default_factory=dict)  # where the latest pass over the log is, by stream
+    _last_read: _Message | None = None
+    _last_polled: _Message | None = None  # the last message of the previous poll
 
     def __post_init__(self) -> None:
         # The journal has one list for each outage: [at_ns, [length, tail] of stdout, [length, tail] of stderr].
         for at_ns, stdout, stderr in self.notebook.read(self._journal_key) or ():
-            heard = {STDOUT: ReceivedOutput(*stdout), STDERR: ReceivedOutput(*stderr)}
-            self._absences.append(_Absence(at_ns, heard))
+            received = {STDOUT: ReceivedOutput(*stdout), STDERR: ReceivedOutput(*stderr)}
+            self._outages.append(_Outage(at_ns, received))
 
     @property
     def _journal_key(self) -> str:
@@ -112,7 +125,7 @@ class ContainerLog(Mutable, kw_only=False):
     @property
     def has_absences(self) -> bool:
         """Return whether the container engine has been unreachable at any time since the command started."""
-        return bool(self._absences)
+        return bool(self._outages)
 
     def note_absence(self, at_ns: int, heard: Mapping[int, ReceivedOutput]) -> None:
         """Record that the container engine became unreachable at `at_ns`, which leaves a gap in the container's log.
@@ -121,13 +134,13 @@ class ContainerLog(Mutable, kw_only=False):
         """
         if self.outlives_engine:
             return
-        self._absences.append(
-            _Absence(at_ns, {number: heard.get(number, ReceivedOutput()) for number in (STDOUT, STDERR)})
+        self._outages.append(
+            _Outage(at_ns, {number: heard.get(number, ReceivedOutput()) for number in (STDOUT, STDERR)})
         )
         notes = []
-        for absence in self._absences:
-            streams = [[received.length, received.tail] for received in absence.heard.values()]
-            notes.append([absence.at_ns, *streams])
+        for outage in self._outages:
+            streams = [[output.length, output.tail] for output in outage.received.values()]
+            notes.append([outage.at_ns, *streams])
         with contextlib.suppress(JournalError):  # the record is only needed after an agent restart
             self.notebook.write(self._journal_key, notes)
 
@@ -139,22 +152,22 @@ class ContainerLog(Mutable, kw_only=False):
         if self.tears_lines:
             await self._poll(sink)
             return
-        if self._outages_reported < len(self._absences):
+        if self._outages_reported < len(self._outages):
             # Report gaps before following the log, because a stream has a gap even if no more output arrives.
-            await self._read(sink, is_following=False)
-            self._outages_reported = len(self._absences)
-        await self._read(sink, is_following=True)
+            await self._read(sink, _ReadMode.TO_END)
+            self._outages_reported = len(self._outages)
+        await self._read(sink, _ReadMode.FOLLOW)
 
     async def complete(self, sink: Sink) -> None:
         """Copy the remaining output from the container engine's log to `sink`, after the container exits."""
         if await self._has_more():
-            await self._read(sink, is_following=False)
-        for walk in self._walks.values():
+            await self._read(sink, _ReadMode.TO_END)
+        for cursor in self._walks.values():
             # Output received by attaching to the container is exact. Only output that was read from the engine's log
             # can be missing its final newline.
-            is_from_log = self._copied_from_log.get(walk.stream) == walk.offset
-            if is_from_log and (newline := walk.mender.finish()):
-                await sink.write(walk.stream, walk.offset, newline)
+            is_from_log = self._copied_from_log.get(cursor.stream) == cursor.offset
+            if is_from_log and (newline := cursor.reassembler.finish()):
+                await sink.write(cursor.stream, cursor.offset, newline)
 
     async def may_be_truncated(self, finished_s: float, *, could_block: bool) -> bool:
         """Return whether the log driver lagged so far behind the exit at `finished_s` that output may be lost.
@@ -183,7 +196,7 @@ class ContainerLog(Mutable, kw_only=False):
         start. In that case, a blockage is assumed if the stream had enough output to cause one.
         """
         is_unknown = any(
-            walk.offset > BLOCKING_BYTES and walk.mender.is_last_line_split for walk in self._walks.values()
+            cursor.offset > BLOCKING_BYTES and cursor.reassembler.is_last_line_split for cursor in self._walks.values()
         )
         return self._timestamps_show_lag and (is_unknown or await self._ends_after(finished_s + OUTPUT_GRACE_S))
 
@@ -196,7 +209,7 @@ class ContainerLog(Mutable, kw_only=False):
 
     async def _ends_after(self, at_s: float) -> bool:
         # Check two messages, because the very last can be the other stream's unfinished line, with an old timestamp.
-        return any(time_of(message) / 1e9 > at_s for _, message in await self._tail(2))
+        return any(time_of(message) / 1e9 > at_s for _, message in await self._fetch_last_messages(2))
 
     async def _had_full_buffer(self, at_s: float) -> bool:
         """Return whether the log driver still had so much to write at `at_s` that it blocked a stream's pipe."""
@@ -207,76 +220,78 @@ class ContainerLog(Mutable, kw_only=False):
 
     async def _has_more(self) -> bool:
         """Return False only if the log ends with the message that was read last."""
-        newest = await self._tail()
-        return not newest or newest[-1] != self._last
+        newest = await self._fetch_last_messages()
+        return not newest or newest[-1] != self._last_read
 
-    async def _tail(self, count: int = 1) -> list[tuple[int, bytes]]:
+    async def _fetch_last_messages(self, count: int = 1) -> list[_Message]:
         return [message async for message in self.engine.logs(self.container, is_following=False, tail=count)]
 
     async def _poll(self, sink: Sink) -> None:
         """Copy the log's complete lines to `sink`. The last line counts as complete if two reads agree on it."""
         if await self._has_more():
-            await self._read(sink, is_following=False, is_polling=True)
-        is_last_line_withheld = self._unconfirmed != self._last  # `_confirmed` has seen it, but not yet yielded it
+            await self._read(sink, _ReadMode.POLL)
+        is_last_line_withheld = self._last_polled != self._last_read
         if is_last_line_withheld:
             await asyncio.sleep(_SETTLE_S)
-            await self._read(sink, is_following=False, is_polling=True)
+            await self._read(sink, _ReadMode.POLL)
 
-    async def _confirmed(self, messages: AsyncIterator[tuple[int, bytes]]) -> AsyncIterator[tuple[int, bytes]]:
+    async def _without_torn_line(self, messages: AsyncIterator[_Message]) -> AsyncIterator[_Message]:
         """Yield `messages`. The last may be incomplete, so yield it only if the previous poll ended with it too."""
-        earlier = self._unconfirmed
+        previous_poll_end = self._last_polled
         newest = None
         async for message in messages:
             if newest is not None:  # another message follows it, so it is complete
                 yield newest
             newest = message
-        self._unconfirmed = newest
-        if newest is not None and newest == earlier:
+        self._last_polled = newest
+        if newest is not None and newest == previous_poll_end:
             yield newest
 
-    async def _read(self, sink: Sink, *, is_following: bool, is_polling: bool = False) -> None:
-        """Copy the log from its start to `sink`, which skips what it already has. Mark a gap at each outage.
-
-        `is_following` waits for further messages. `is_polling` withholds a last message that may be incomplete.
-        """
+    async def _read(self, sink: Sink, mode: _ReadMode) -> None:
+        """Copy the log from its start to `sink`, which skips what it already has. Mark a gap at each outage."""
         # Outages are timed by the agent's clock, but messages by the engine's.
-        ahead_ns = await self.engine.clock_ahead_ns() if self._absences else 0
-        outage_times_ns = [absence.at_ns + ahead_ns for absence in self._absences]
-        self._walks = walks = {number: _Walk(number, self._new_reassembler()) for number in (STDOUT, STDERR)}
-        messages = self.engine.logs(self.container, is_following=is_following)
-        async for stream, message in self._confirmed(messages) if is_polling else messages:
-            walk = walks[stream]
-            self._last = (stream, message)
-            while walk.crossed < len(outage_times_ns) and time_of(message) > outage_times_ns[walk.crossed]:
-                await self._pass_outage(walk, sink)
-            if text := walk.mender.feed(message):
-                offset = walk.offset
-                walk.offset += len(text)
-                if walk.offset > sink.length_of(stream):
-                    self._copied_from_log[stream] = walk.offset
+        ahead_ns = await self.engine.clock_ahead_ns() if self._outages else 0
+        outage_times_ns = [outage.at_ns + ahead_ns for outage in self._outages]
+        cursors = {stream: _StreamCursor(stream, self._new_reassembler()) for stream in (STDOUT, STDERR)}
+        self._walks = cursors
+        messages = self.engine.logs(self.container, is_following=mode is _ReadMode.FOLLOW)
+        complete_messages = self._without_torn_line(messages) if mode is _ReadMode.POLL else messages
+        async for stream, message in complete_messages:
+            cursor = cursors[stream]
+            self._last_read = (stream, message)
+            while (
+                cursor.outages_passed < len(outage_times_ns)
+                and time_of(message) > outage_times_ns[cursor.outages_passed]
+            ):
+                await self._mark_gap(cursor, sink)
+            if text := cursor.reassembler.feed(message):
+                offset = cursor.offset
+                cursor.offset += len(text)
+                if cursor.offset > sink.length_of(stream):
+                    self._copied_from_log[stream] = cursor.offset
                 await sink.write(stream, offset, text)
-        for walk in walks.values():
-            while walk.crossed < len(outage_times_ns):
-                await self._pass_outage(walk, sink)
+        for cursor in cursors.values():  # the outages after the stream's last message
+            while cursor.outages_passed < len(outage_times_ns):
+                await self._mark_gap(cursor, sink)
 
-    async def _pass_outage(self, walk: _Walk, sink: Sink) -> None:
+    async def _mark_gap(self, cursor: _StreamCursor, sink: Sink) -> None:
         """Mark a gap in a command's output, at the point where the container engine had an outage.
 
-        `walk` is the read position in the log of stdout or stderr. Before the gap, write to `sink` any output that the
-        agent received live but that the engine's log lost. An incomplete line is not continued after the gap.
+        Before the gap, write to `sink` any output that the agent received live but that the engine's log lost. An
+        incomplete line is not continued after the gap.
         """
-        heard = self._absences[walk.crossed].heard[walk.stream]
-        lacking = heard.length - walk.offset
-        if lacking > 0:
+        received = self._outages[cursor.outages_passed].received[cursor.stream]
+        lost_bytes = received.length - cursor.offset
+        if lost_bytes > 0:
             # Write the bytes that the agent received but the engine's log lost. A restarted agent gets them from the
             # journal. If more bytes are missing than were recorded, the sink detects that.
-            tail = heard.tail
-            if lacking <= len(tail):
-                await sink.write(walk.stream, walk.offset, tail[-lacking:])
-            walk.offset += lacking
-        await sink.note_gap(walk.stream, walk.offset)
-        walk.mender = self._new_reassembler()
-        walk.crossed += 1
+            tail = received.tail
+            if lost_bytes <= len(tail):
+                await sink.write(cursor.stream, cursor.offset, tail[-lost_bytes:])
+            cursor.offset += lost_bytes
+        await sink.note_gap(cursor.stream, cursor.offset)
+        cursor.reassembler = self._new_reassembler()
+        cursor.outages_passed += 1
 
     def _new_reassembler(self) -> LineReassembler:
         return LineReassembler(loses_newlines=self.loses_newlines)

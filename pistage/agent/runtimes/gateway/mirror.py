@@ -10,14 +10,7 @@ The "runtime" is what runs the agent's containers, such as the machine's Docker.
 copy", and is "exported" to be served. A "pin" is an immutable reference to an image: `name@digest`, or a bare image id
 if no registry is known to have the image.
 
-A request for a tag is answered with the registry's manifest, except that the own copy is served in these cases:
-
-1. No registry is known to have the own copy.
-2. The tag resolves to the own copy, that copy can be exported, and one of these holds:
-   - The tag's lookup has failed.
-   - The policy is `pull: never`.
-   - The manifest cannot be fetched, and the policy is not `pull: always`.
-   - The manifest is for a single platform, and the policy is `pull: missing`.
+A request for a tag is answered with the registry's manifest or with the own copy, as `_manifest_of_tag` decides.
 
 Images that pipelines have built are in no registry. They are named `BUILT_REPOSITORY`, their names include their owner
 and digest, and only attempts with the same `Assign.image_owner` get them.
@@ -31,7 +24,7 @@ import re
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from aiohttp import web
 
@@ -44,11 +37,20 @@ from pistage.agent.runtimes.common.registry.documents import (
     read_document,
 )
 from pistage.agent.runtimes.common.registry.image_files import ScopedBlobs, SendBlob, WriteChunk
-from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
+from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
-from pistage.agent.runtimes.common.registry.repository import ImageRepository, with_retries
-from pistage.agent.runtimes.common.registry.tags import FindAuth, TagResolver
+from pistage.agent.runtimes.common.registry.repository import ImageRepository
+from pistage.agent.runtimes.common.registry.tags import ResolvedTag, TagResolver
 from pistage.agent.runtimes.gateway.store import INDEX_TYPE, MANIFEST_TYPE, GatewayStore
+from pistage.agent.runtimes.gateway.upstream import (
+    ANSWER_S,
+    REFUSALS,
+    UpstreamClients,
+    familiar_name,
+    repository_of,
+    timeout_error,
+)
+from pistage.agent.runtimes.gateway.upstream import T as T  # noqa: PLC0414 - a released name of this module
 from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest, built_owner
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB, digest_in, with_digest
@@ -59,16 +61,10 @@ from pistage.wire import Assign
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
 _ROUTE: Final = re.compile(r"/v2/(.+)/(manifests|blobs|referrers)/([^/]+)")  # repository, kind, and tag or digest
 _FAILURES: Final = (ExecutionError, RegistryError, OSError)
-_REFUSALS: Final = frozenset({401, 403, 404})
-_ANSWER_S: Final = 20.0  # engines wait 30 s for the headers of a response
 _FAILURES_MAX: Final = 256  # further ones are not recorded
-_REPOSITORIES_MAX: Final = 64  # cached clients with their tokens; the oldest is dropped
 _SIZES_MAX: Final = 4096  # remembered sizes of blobs; a forgotten one costs a request
-_USE_OWN_COPY: Final = b""  # returned instead of a manifest if the runtime's own copy of the image must be served
 
 
 class RegistryMirror:
@@ -103,19 +99,16 @@ class RegistryMirror:
         self.policy = store.own.tags.default
         self._tags = TagResolver(self)
         self._tags.background = store.own.tags.background  # the task group in which slow lookups continue
-        self._repositories: dict[str, ImageRepository] = {}
+        self._upstream = UpstreamClients(store, self._logins, lambda: self.policy)
         self._sizes: dict[ImageReference, int] = {}  # of the blobs in the manifests that were served
-        self._build_logins: Mapping[str, RegistryAuth] = {}
-        self._auths: set[RegistryAuth | None] = set()  # all logins used, to mask them in a registry's errors
         #: Why registries did not provide what the engine asked for.
         self.failures: dict[ImageReference, RegistryError] = {}
 
     def use_logins(self, logins: Mapping[str, RegistryAuth]) -> None:
         """Set the logins of the running builds, by registry. They apply if a registry refuses the stored login."""
-        if logins != self._build_logins:
-            self._build_logins = logins
-            self._repositories = {}
-            self._sizes.clear()  # the next blob request then goes through `_ask`, which finds the login that works
+        if logins != self._upstream.build_logins:
+            self._upstream.use_build_logins(logins)
+            self._sizes.clear()  # the next blob request then asks for a size, which finds the login that works
 
     def final_failures(self) -> dict[ImageReference, RegistryError]:
         """Return `failures` without the repositories that the engine has reached itself.
@@ -123,10 +116,10 @@ class RegistryMirror:
         If the mirror has failed to serve a tag, and the engine then asks for a digest in the same repository, the
         engine must have looked up the tag at the registry itself.
         """
-        by_tag = {_repository_of(one) for one in self.failures if one.tag}
-        by_digest = {_repository_of(one) for one in self.failures if not one.tag}
+        by_tag = {repository_of(one) for one in self.failures if one.tag}
+        by_digest = {repository_of(one) for one in self.failures if not one.tag}
         reached = by_tag & by_digest
-        return {one: error for one, error in self.failures.items() if _repository_of(one) not in reached}
+        return {one: error for one, error in self.failures.items() if repository_of(one) not in reached}
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         route = _ROUTE.fullmatch(request.path)
@@ -143,7 +136,7 @@ class RegistryMirror:
                 index = {"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": []}
                 return web.json_response(index, content_type=INDEX_TYPE, headers={"Connection": "close"})
             reference = parse_reference(name)
-            with self._observed(reference):
+            with self._recording_failure(reference):
                 async with asyncio.timeout(self._store.settings.pull_timeout):
                     if kind == "manifests":
                         send = await self._answer_manifest(reference, response)
@@ -161,7 +154,7 @@ class RegistryMirror:
         return response
 
     @contextmanager
-    def _observed(self, reference: ImageReference) -> Iterator[None]:
+    def _recording_failure(self, reference: ImageReference) -> Iterator[None]:
         """Record in `failures` how a request ends."""
         self.failures.pop(reference, None)
         try:
@@ -170,9 +163,7 @@ class RegistryMirror:
             # With `pull: always`, for example, an ExecutionError wraps the registry's error.
             error = raised if isinstance(raised, RegistryError) else raised.__context__
             if isinstance(error, RegistryError) and len(self.failures) < _FAILURES_MAX:
-                reason = str(error)
-                for auth in self._auths:
-                    reason = mask_password(reason, auth)
+                reason = self._upstream.mask_passwords(str(error))
                 self.failures[reference] = RegistryError(reason, pause_s=error.pause_s, status=error.status)
             raise
 
@@ -189,10 +180,10 @@ class RegistryMirror:
         if reference.digest:
             size = self._sizes.get(reference)
             if not size:  # an engine that has the manifest from an earlier attempt asks only for its layers
-                size = await self._ask(reference, ImageRepository.fetch_size, reference.digest)
+                size = await self._upstream.request(reference, ImageRepository.fetch_size, reference.digest)
         if not size:
             raise RegistryError("its size is unknown")
-        repository = await self._repository(reference, reference.digest)
+        repository = await self._upstream.client_for(reference, reference.digest)
         response.content_length = size
         layer = ImageLayer(digest=reference.digest, size=size, diff_id="")
         if request.method == "GET":
@@ -224,10 +215,10 @@ class RegistryMirror:
             if repository.has_cached(layer.digest):
                 return
             try:
-                async with asyncio.timeout(_ANSWER_S) as deadline:
+                async with asyncio.timeout(ANSWER_S) as deadline:
                     await repository.send(layer, note_chunk)
             except TimeoutError:
-                raise _timeout_error(reference) from None
+                raise timeout_error(reference) from None
 
     def _note_sizes(self, reference: ImageReference, manifest: ImageManifest) -> None:
         """Remember the sizes of a manifest's blobs, which the engine requests next."""
@@ -238,7 +229,7 @@ class RegistryMirror:
 
     async def _answer_manifest(self, reference: ImageReference, response: web.StreamResponse) -> SendBlob:
         """Set the response's headers for a manifest, and return the function that sends its body."""
-        name = _familiar(reference)
+        name = familiar_name(reference)
         local = self._local_blobs(reference)
         if await self._is_nested(reference.registry):
             raise RegistryError("the name refers to a registry of the attempt")
@@ -250,14 +241,15 @@ class RegistryMirror:
         elif reference.digest:
             content = await self._fetch_manifest(reference, reference.digest)
         else:
-            content = await self._resolve(reference)
-            if content == _USE_OWN_COPY:
+            manifest_of_tag = await self._manifest_of_tag(reference)
+            if manifest_of_tag is None:
                 return await self._answer_with_export(name, local, response)
+            content = manifest_of_tag
         manifest = read_document(ImageManifest, "its manifest", content)
         if manifest.manifests is None and manifest.config is None:
             raise RegistryError("it is not a manifest")
         self._note_sizes(reference, manifest)
-        declared = read_document(_Typed, "its manifest", content).media_type
+        declared = read_document(_MediaTypeField, "its manifest", content).media_type
         response.content_type = declared or (MANIFEST_TYPE if manifest.manifests is None else INDEX_TYPE)
         response.content_length = len(content)
         response.headers["Docker-Content-Digest"] = reference.digest or digest_of(content)
@@ -282,69 +274,63 @@ class RegistryMirror:
             raise
         await write(index)
 
-    async def _resolve(self, reference: ImageReference) -> bytes:
-        """Return the manifest that a tag has under the pull policy, or `_USE_OWN_COPY`.
-
-        This method decides case 1 of the module's docstring. With `looks_up_missing=False`, a resolver does not look up
-        an image of which it knows no version. Its `pin` is then "", and the manifest is fetched by tag.
-        """
-        name = _familiar(reference)
+    async def _manifest_of_tag(self, reference: ImageReference) -> bytes | None:
+        """Return the manifest that a tag has under the pull policy, or None if the own copy must be served instead."""
+        name = familiar_name(reference)
         find_auth = partial(self._logins.login_for, name, auth=None)  # only the login that the masters store
-        own_pin = await self._own.tags.source.find_local(name)
-        if own_pin and not digest_in(own_pin):
-            # The runtime knows its copy only by its image id. A lookup may still find a digest for it at a registry.
-            own_pin = (await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)).pin
-            if not digest_in(own_pin):
-                return _USE_OWN_COPY
-        return await self._choose_manifest_or_own_copy(reference, name, own_pin, find_auth)
 
-    async def _choose_manifest_or_own_copy(
-        self,
-        reference: ImageReference,
-        name: str,
-        own_pin: str,
-        find_auth: FindAuth,
-    ) -> bytes:
-        """Resolve the tag `name`, and return its manifest or `_USE_OWN_COPY`. `own_pin` is "" if there is no own copy.
+        async def resolve(tags: TagResolver) -> ResolvedTag:
+            # An image without a known version is not looked up. Its pin is "", and its manifest is fetched by tag.
+            return await tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
 
-        This method decides case 2 of the module's docstring. `problem` says why a lookup returned no digest.
-        """
-        found = await self._tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
-        is_exportable = bool(own_pin) and found.pin == own_pin and bool(await self._own.find_exportable(name))
-        if found.problem and is_exportable:
-            # The runtime may have another route to the registry. Warn only if its lookup fails too.
-            retried = await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
-            if retried.problem:
-                self._warn_outdated(name, retried.problem)
-            return _USE_OWN_COPY
+        own_pin = await self._own.tags.source.find_local(name)  # "" if there is no own copy
+        if own_pin and not digest_in(own_pin):  # it is only an image id, but a lookup may still find a digest
+            own_pin = (await resolve(self._own.tags)).pin
+            if not digest_in(own_pin):  # no registry is known to have the own copy
+                return None
+
+        found = await resolve(self._tags)
+        is_own_copy_usable = bool(own_pin) and found.pin == own_pin and bool(await self._own.find_exportable(name))
+        if not is_own_copy_usable:
+            self._warn_if_outdated(name, found.problem)
+            return await self._fetch_pinned_manifest(reference, found.pin)
         if found.problem:
-            self._warn_outdated(name, found.problem)
-        if self.policy is PullPolicy.NEVER and is_exportable:
-            return _USE_OWN_COPY
-        may_export = is_exportable and self.policy is not PullPolicy.ALWAYS
-        return await self._manifest_or_export(reference, found.pin, may_export=may_export)
+            # The lookup has failed. The runtime may have another route to the registry, so warn only if that fails too.
+            retried = await resolve(self._own.tags)
+            self._warn_if_outdated(name, retried.problem)
+            return None
+        return await self._manifest_instead_of_own_copy(reference, found.pin)
 
-    def _warn_outdated(self, name: str, problem: str) -> None:
-        self._warn(f"image {name} may be outdated: the task uses the local copy, because {problem}")
-
-    async def _manifest_or_export(self, reference: ImageReference, pin: str, *, may_export: bool) -> bytes:
-        """Fetch the manifest of a resolved tag.
-
-        With `may_export`, return `_USE_OWN_COPY` instead if the fetch fails, or if the image is for a single platform
-        and the policy is `pull: missing`.
-        """
+    async def _manifest_instead_of_own_copy(self, reference: ImageReference, pin: str) -> bytes | None:
+        """Return the manifest of a tag that resolves to the own copy, or None if the policy favors that copy."""
+        if self.policy is PullPolicy.NEVER:
+            return None
+        if self.policy is PullPolicy.ALWAYS:
+            return await self._fetch_pinned_manifest(reference, pin)
+        # Podman may know a multi-platform image only by the digest of one platform. A manifest for a single platform
+        # may therefore be only a part of what the tag stands for.
+        needs_index = self.policy is PullPolicy.MISSING
         try:
-            content = await self._fetch_manifest(reference, digest_in(pin) or reference.tag)
-            # Podman may know a multi-platform image only by the digest of one platform. A manifest for a single
-            # platform may therefore be only a part of what the tag stands for.
-            is_single = read_document(ImageManifest, "its manifest", content).manifests is None
-            if may_export and is_single and self.policy is PullPolicy.MISSING:
-                return _USE_OWN_COPY
-            self._store.digests.put(_familiar(reference), digest_of(content))
+            return await self._fetch_pinned_manifest(reference, pin, needs_index=needs_index)
         except _FAILURES:
-            if may_export:
-                return _USE_OWN_COPY
-            raise
+            return None
+
+    def _warn_if_outdated(self, name: str, lookup_problem: str) -> None:
+        if lookup_problem:
+            self._warn(f"image {name} may be outdated: the task uses the local copy, because {lookup_problem}")
+
+    async def _fetch_pinned_manifest(
+        self, reference: ImageReference, pin: str, *, needs_index: bool = False
+    ) -> bytes | None:
+        """Fetch the manifest of a resolved tag, and remember it as served.
+
+        With `needs_index`, return None instead if the manifest is for a single platform.
+        """
+        content = await self._fetch_manifest(reference, digest_in(pin) or reference.tag)
+        is_single_platform = read_document(ImageManifest, "its manifest", content).manifests is None
+        if needs_index and is_single_platform:
+            return None
+        self._store.digests.put(familiar_name(reference), digest_of(content))
         return content
 
     async def find_local(self, name: str) -> str:
@@ -360,76 +346,20 @@ class RegistryMirror:
         reference = parse_reference(name)
         known = self._store.digests.get(name) or digest_in(local)
         try:
-            repository = await self._repository(reference, reference.tag)
+            repository = await self._upstream.client_for(reference, reference.tag)
             return with_digest(name, await repository.fetch_digest(reference.tag, known, on_answer))
         except RegistryError as error:
-            if error.status not in _REFUSALS:
+            if error.status not in REFUSALS:
                 raise
             return ""
 
     async def _fetch_manifest(self, reference: ImageReference, tag_or_digest: str) -> bytes:
-        return await self._ask(reference, ImageRepository.fetch_manifest, tag_or_digest)
-
-    async def _ask(
-        self, reference: ImageReference, fetch: Callable[[ImageRepository, str], Awaitable[T]], wanted: str
-    ) -> T:
-        """Request the tag or digest `wanted` with the retries of any pull, and with a build's login if necessary."""
-        repository = await self._repository(reference, wanted)
-        try:
-            async with asyncio.timeout(_ANSWER_S):
-                try:
-                    return await with_retries(partial(fetch, repository, wanted))
-                except RegistryError as error:
-                    with_build_login = self._client_with_build_login(reference, error)
-                    if with_build_login is None:
-                        raise
-                found = await with_retries(partial(fetch, with_build_login, wanted))
-        except TimeoutError:
-            raise _timeout_error(reference) from None
-        self._repositories[_repository_of(reference)] = with_build_login  # later requests use the login that worked
-        return found
-
-    def _client_with_build_login(self, reference: ImageReference, error: RegistryError) -> ImageRepository | None:
-        """Return a client that can repeat a refused request with a build's login, or None if that is not an option."""
-        registries = self._store.registries
-        auth = self._build_logins.get(reference.registry)
-        client = registries.repository(reference, auth)
-        # A build's login may have push rights, so it is never sent to a configured registry mirror.
-        is_mirror = client.origin != registries.destination(reference, auth).origin
-        if error.status not in _REFUSALS or auth is None or is_mirror:
-            return None
-        self._auths.add(auth)
-        return client
-
-    async def _repository(self, reference: ImageReference, wanted: str) -> ImageRepository:
-        """Return the client from which to read the tag or digest `wanted`."""
-        if (name := _repository_of(reference)) == BUILT_REPOSITORY:
-            raise RegistryError("built images are in no registry")
-        if (repository := self._repositories.get(name)) is None:
-            auth = await self._logins.login_for(name, auth=None)
-            self._auths.add(auth)
-            repository = self._repositories[name] = self._store.registries.repository(reference, auth)
-            if len(self._repositories) > _REPOSITORIES_MAX:
-                del self._repositories[next(iter(self._repositories))]
-        if self.policy is PullPolicy.NEVER and not repository.has_cached(wanted):
-            raise RegistryError("the agent's policy is `pull: never`")
-        return repository
+        return await self._upstream.request(reference, ImageRepository.fetch_manifest, tag_or_digest)
 
     def _local_blobs(self, reference: ImageReference) -> ScopedBlobs:
         files = self._store.files
-        name = _repository_of(reference)
+        name = repository_of(reference)
         return files.built_by(self._owner) if name == BUILT_REPOSITORY else files.scope(name)
-
-
-def _repository_of(reference: ImageReference) -> str:
-    return _familiar(replace(reference, tag="", digest=""))
-
-
-def _familiar(reference: ImageReference) -> str:
-    """Return the short name that users write, under which Podman also finds images that it has built."""
-    # `docker.io/library/alpine` becomes `alpine`, and `docker.io/acme/app` becomes `acme/app`. The prefix stays if the
-    # next part would look like a registry: it has a dot or a colon, or is `localhost`.
-    return re.sub(r"^docker\.io/(library/(?=[^/]+$)|(?![^/]*[.:][^/]*/|localhost/))", "", str(reference))
 
 
 async def _write(response: web.StreamResponse, chunk: bytes) -> None:
@@ -446,10 +376,6 @@ async def _send_headers(request: web.BaseRequest, response: web.StreamResponse) 
         raise _ClientGoneError from None
 
 
-def _timeout_error(reference: ImageReference) -> RegistryError:
-    return RegistryError(f"{reference.registry} did not answer in time", pause_s=0)
-
-
 class _ClientGoneError(Exception):
     """The engine has closed the connection.
 
@@ -457,5 +383,5 @@ class _ClientGoneError(Exception):
     """
 
 
-class _Typed(Model):
+class _MediaTypeField(Model):
     media_type: str = field(default="", name="mediaType")

@@ -1,29 +1,14 @@
 """A running attempt pod: connects to its containers, renews its lease and confirms that it has stopped.
 
-Each container runs Pistage's supervisor, which starts the commands. A link is one connection to a supervisor. It has
-either its own exec (as in `kubectl exec`), or a slot in a channel, which is an exec that carries several links. The
-supervisor stops its commands when the pod's lease expires, so the agent must keep renewing the lease. A link runs the
-supervisor's subcommand `attend`. An order is a request to the supervisor, such as to kill the commands.
-`link.carry_out` sends any orders and then a ping, and waits for the reply.
+Each container runs Pistage's supervisor, which starts the commands, and stops them if the pod's lease expires. A *link*
+is one connection to a supervisor. It has either its own exec (as in `kubectl exec`), or a slot in a *channel*, which is
+an exec that carries several links. `link.carry_out` sends any requests ("orders") and a ping, and waits for the reply.
 
-Kubernetes reports a `PodState`, in which these fields matter here:
+An attempt is reported as lost only once none of its processes can be running. A pod therefore has three states:
 
-- `end` says why Kubernetes is terminating the pod, or is "". That is the "termination reason", whereas `_stop_reason`
-  is the message that this agent will report.
-- `over_disk_limit` names the containers whose disk limit has caused an eviction.
-- A container's `ended` is the kubelet's reason for its exit, and stays set after a restart. `ending` adds details.
-
-The lease has three times. `renewed_at` is when its last renewal began, and `heard_at` is when the pod last answered.
-At `over_at`, the pod's commands have certainly stopped, unless the lease is renewed before.
-
-An attempt is reported as lost only once none of its processes can be running. There are three proofs of that: a report
-from the supervisor, a report from the kubelet that the container has terminated, and the expiry of the lease. A pod's
-phase or its deletion proves nothing.
-
-A pod passes through three states:
-
-1. Healthy, until `_end` records a reason to stop it. That also ends the renewals of its lease.
-2. Stopping, until there is one of the three proofs for each container in `_busy`.
+1. Healthy, until `_begin_stopping` records a reason to stop it. That also ends the renewals of its lease.
+2. Stopping, until there is proof for each busy container: the supervisor reports that its commands have ended, the
+   kubelet reports that it has terminated, or the lease expires. A pod's phase or its deletion proves nothing.
 3. Stopped.
 """
 
@@ -38,14 +23,14 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState, state_of
+from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
 from pistage.agent.runtimes.kubernetes.exec_connection import SILENCE_S, PodExec, PodLink
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
+from pistage.agent.runtimes.kubernetes.pod_failures import error_for, with_eviction_reason
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
 from pistage.agent.runtimes.kubernetes.specs import PROGRAM
 from pistage.agent.runtimes.supervisor.channel import ChannelProcess, OpenChannels
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
-from pistage.core.plans.plan import FailureClass
 
 #: The supervisor's reason code for a container that has restarted. Unlike those in `ENDS`, it does not end the pod.
 RESTARTED: Final = "restarted"
@@ -59,8 +44,8 @@ _IDLE_S: Final = 300  # a channel exits after this time without input
 _RETRY_MIN_S: Final = 0.1
 _RETRY_MAX_S: Final = 2.0
 # How long to wait for the termination reason, which the kubelet publishes only after all containers have exited.
-_REASON_S: Final = 30.0
-_LATE: Final = 1.5  # renewal intervals to wait before opening a connection just to renew the lease
+_TERMINATION_REASON_S: Final = 30.0
+_HEARTBEAT_AFTER_INTERVALS: Final = 1.5  # how late a renewal may be before a connection is opened just for it
 
 
 class RunningPod:
@@ -94,17 +79,17 @@ class RunningPod:
         agent_lease_left_s = (lambda: math.inf) if outlasts_agents_lease else site.lease_left_s
         self._lease = PodLease(lease_s, agent_lease_left_s, self._loop.time)
         self._watched = site.watch.follow(name)
-        self._busy = set(used)  # containers in which commands may be running
+        self._busy_containers = set(used)  # containers in which commands may be running
         self._links: dict[PodLink, str] = {}  # maps each open link to the name of its container
         self._channels = OpenChannels(KubernetesGoneError, site.begin)
         self._has_channel = has_channel
         self._stop_reason = ""  # why the pod is being stopped; empty while it is healthy
-        self._expects_reason = False  # Kubernetes may have stopped the pod without reporting why yet
+        self._awaits_termination_reason = False  # Kubernetes may have stopped the pod, and not said why yet
         self._last_error = ""
-        self._is_to_kill = False  # whether to kill the commands, instead of only waiting for them to end
+        self._must_kill = False  # whether to kill the commands, instead of only waiting for them to end
         self._is_deleted = False  # whether this agent deleted the pod
         self._stopped = asyncio.Event()
-        self._heartbeats = site.begin(self._keep_lease())  # None if the agent is shutting down
+        self._heartbeats = site.begin(self._send_heartbeats())  # None if the agent is shutting down
         self._watched.on_change = self._on_state_change
         self.name = name
         self.uid = uid
@@ -123,7 +108,7 @@ class RunningPod:
     def note_use(self, container: str) -> None:
         """Record that commands may be running in `container`. Call this before starting one."""
         if not self._stop_reason:
-            self._busy.add(container)
+            self._busy_containers.add(container)
 
     async def refuse_if_ending(self) -> None:
         """Raise `ExecutionError` (`lost`) if the pod is stopping, so that no new command starts."""
@@ -140,7 +125,7 @@ class RunningPod:
         async with self._lease.patience(SILENCE_S):  # a timeout, which also expires if the agent gives up on the pod
             is_direct = is_urgent or not self._has_channel
             streams = await self._execute(container, "attend") if is_direct else await self._open_slot(container)
-        on_commands_ended = partial(self._note_over, container)
+        on_commands_ended = partial(self._on_commands_ended, container)
         link = self.make_link(streams, self._lease, on_commands_ended, self.drop)
         self._links[link] = container
         first_ping = link.carry_out()
@@ -188,7 +173,7 @@ class RunningPod:
 
     # --- lease ----------------------------------------------------------------------------------------------
 
-    async def _keep_lease(self) -> None:
+    async def _send_heartbeats(self) -> None:
         """Send heartbeats that renew the pod's lease, without which the pod would stop its commands.
 
         This runs in the background. Other connections to the pod normally renew the lease. A heartbeat is sent only
@@ -196,8 +181,8 @@ class RunningPod:
         """
         lease = self._lease
         tries = 0
-        while (now := self._loop.time()) < lease.over_at:
-            heartbeat_due_at = lease.renewed_at + _LATE * lease.interval_s
+        while (now := self._loop.time()) < lease.over_at:  # by `over_at`, the pod's commands have certainly stopped
+            heartbeat_due_at = lease.renewed_at + _HEARTBEAT_AFTER_INTERVALS * lease.interval_s
             left_s = heartbeat_due_at - now
             if left_s > 0:
                 await asyncio.sleep(min(left_s, lease.interval_s))
@@ -213,95 +198,9 @@ class RunningPod:
         state = self._watched.state
         detail = f" ({self._last_error})" if self._last_error else ""
         where = f" on the node {state.node}" if state else ""
-        self._end(f"its pod{where} did not answer for {now - lease.heard_at:.0f} s{detail}")
+        self._begin_stopping(f"its pod{where} did not answer for {now - lease.heard_at:.0f} s{detail}")
 
-    # --- shutdown -------------------------------------------------------------------------------------------
-
-    def _on_state_change(self) -> None:
-        """Begin to stop the pod if Kubernetes reports that it is gone or ending, or that a container has exited."""
-        state = self._watched.state
-        if state is None or state.uid != self.uid:
-            self._end("its pod was removed by something other than Pistage")
-            return
-        termination_reason = state.end  # "" unless Kubernetes is terminating the pod
-        if termination_reason:
-            self._end(termination_reason)
-        for name in self._containers:  # ignore any other containers, such as those that an admission webhook added
-            container = self.container(name)
-            if not container.ended:
-                continue
-            self._busy.discard(name)
-            # An OOM kill does not end the pod. Callers learn of it through `was_oom`.
-            if not container.is_oom and not termination_reason:
-                self._is_to_kill = True  # Kubernetes is not terminating the pod, so nothing else stops its commands
-                self._end(f"its container {name} has ended ({container.ending})", expects_reason=True)
-        self._check_stopped()
-
-    def _note_over(self, container: str, why: str) -> None:
-        """Handle a supervisor's report that its container's commands have ended, with the reason code `why`."""
-        self._busy.discard(container)
-        if why != RESTARTED:
-            self._end(ENDS.get(why, "its pod was ended"), expects_reason=why == "stopped")
-        self._check_stopped()
-
-    def _check_stopped(self) -> None:
-        """If the pod is stopping, close its unused channels, and mark it as stopped once no container is busy."""
-        if not self._stop_reason:
-            return
-        for container in set(self._containers) - set(self._links.values()):
-            self._channels.end(container)  # a container does not exit while an exec runs in it
-        if not self._busy:
-            self._stopped.set()
-
-    def _end(self, reason: str, *, expects_reason: bool = False) -> None:
-        """Begin to stop the pod. Only the first reason counts.
-
-        Pass `expects_reason` if Kubernetes may have stopped the pod. `lose` then waits for Kubernetes to report why.
-        """
-        if self._stop_reason:
-            return
-        self._stop_reason = reason
-        self._lease.is_withheld = True  # no link renews the lease any more
-        self._expects_reason = expects_reason
-        if self._heartbeats is not None:
-            self._heartbeats.cancel()
-        self._namespace.begin(self._confirm_stopped())
-        self._check_stopped()
-
-    async def _confirm_stopped(self) -> None:
-        """Obtain the proof that every busy container has stopped. The expiry of the lease is the last resort.
-
-        Once the lease has expired, `give_up` marks the pod as unreachable, so that all waits for its replies fail.
-        """
-        try:
-            async with asyncio.timeout_at(self._lease.over_at), asyncio.TaskGroup() as group:
-                asking = [group.create_task(self._ask_for_end(name)) for name in self._busy]
-                await self._stopped.wait()
-                for task in asking:
-                    task.cancel()
-        except TimeoutError:
-            self._lease.give_up()
-            self._stopped.set()
-        # If no container was busy, the block above ends at once, and so does not notice that the lease has expired.
-        if self._loop.time() >= self._lease.over_at:
-            self._lease.give_up()
-
-    async def _ask_for_end(self, container: str) -> None:
-        """Poll a container's supervisor until its commands have ended. Order their kill if `_is_to_kill` is set."""
-        while container in self._busy:
-            # If the agent has deleted the pod and need not kill anything, the kubelet's report of the exit is enough.
-            is_left_to_kubelet = self._is_deleted and not self._is_to_kill
-            if not is_left_to_kubelet:
-                with suppress(KubernetesGoneError, ExecutionError):
-                    await self._poll_supervisor(container)
-            await asyncio.sleep(_RETRY_MAX_S)
-
-    async def _poll_supervisor(self, container: str) -> None:
-        """Poll over one connection, until the container's commands have ended or the connection fails."""
-        with await self.open(container, is_urgent=True) as link:
-            while container in self._busy:
-                await link.carry_out(order(SupervisorOrder.KILL) if self._is_to_kill else _NO_ORDER)
-                await asyncio.sleep(_RETRY_MIN_S)
+    # --- stopping, as callers see it ------------------------------------------------------------------------
 
     async def lose(self, reason: str, *, is_cut_off: bool = False) -> ExecutionError:
         """Stop the pod after a failure, and return the error for the caller to raise.
@@ -312,69 +211,30 @@ class RunningPod:
         `is_cut_off` is copied to the error. It means that the end of a command's output may be missing for good.
         """
         if not self._stop_reason:  # otherwise the earlier reason has decided already whether to kill the commands
-            self._is_to_kill = True
-        self._end(reason)
+            self._must_kill = True
+        self._begin_stopping(reason)
         await self._stopped.wait()
-        state = await self._learn_reason()
-        return self._error_for(state, is_cut_off=is_cut_off)
+        state = await self._fetch_final_state()
+        return error_for(state, self._containers, self._stop_reason, is_cut_off=is_cut_off)
 
-    async def _learn_reason(self) -> PodState | None:
-        """Return the pod's final state. If Kubernetes has stopped the pod, use its explanation as the stop reason."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_REASON_S):
-                while self._expects_reason and not self._is_explained():
-                    await self._watched.wait(_REASON_S)
-        state = await self._last_state()
-        # After the agent's own deletion, `state.end` could merely describe that deletion.
-        may_be_stopped_by_kubernetes = self._expects_reason and not self._is_deleted
-        if may_be_stopped_by_kubernetes and state and state.end:
-            self._stop_reason = state.end
-        self._expects_reason = False
-        return state
+    async def kill(self) -> None:
+        """Kill all commands, and wait until none is running."""
+        self._must_kill = True
+        self._begin_stopping("its pod was ended")
+        await self._stopped.wait()
 
-    def _error_for(self, state: PodState | None, *, is_cut_off: bool) -> ExecutionError:
-        """Build the error for a stopped pod: `failure` if the task exceeded its own disk limit, otherwise `lost`."""
-        if state and any(name in self._containers for name in state.over_disk_limit):
-            reason = f"the task exceeded a disk limit: {state.end}; write less, or raise it in kubernetes_template"
-            return ExecutionError(FailureClass.FAILURE, reason, is_cut_off=is_cut_off)
-        reason = self._stop_reason
-        # Here the limit is that of a sidecar, which Pistage did not add. If no other container has a limit, Kubernetes
-        # applies it to the whole pod.
-        if state and state.over_disk_limit:
-            reason += (
-                f"; the limit belongs to {', '.join(state.over_disk_limit)} (from kubernetes_template or a webhook)"
-            )
-        return ExecutionError(FailureClass.LOST, reason, is_cut_off=is_cut_off)
-
-    async def _last_state(self) -> PodState | None:
-        """Return the pod's final state, including the reason for an eviction.
-
-        An evicted pod whose containers all exit with 0 has the phase `Succeeded`, and only an event shows the reason.
-        No event is looked for if the state already shows the cause: a deletion, or an exceeded disk limit.
+    def note_deletion(self) -> None:
+        """Record that the agent is about to delete the pod, so that it is treated as stopping and is no longer kept
+        alive by lease renewals.
         """
-        state = self._watched.state
-        api = self._namespace.api
-        if state and state.end and not (state.is_deleted or state.over_disk_limit):
-            with suppress(KubernetesError, KubernetesGoneError, TimeoutError):
-                async with asyncio.timeout(_REASON_S):
-                    events = await api.listed("events", fieldSelector=f"involvedObject.uid={self.uid},reason=Evicted")
-                    if events and (pod := await api.fetch("pods", self.name)):
-                        pod["status"] |= {"reason": "Evicted", "message": events[0].get("message", "")}
-                        return state_of(pod)
-        return state
+        self._is_deleted = True
+        self._begin_stopping("its pod was removed")
 
-    def _is_explained(self) -> bool:
-        """Return whether the agent can stop waiting for Kubernetes to report why the pod was terminated.
-
-        The wait is over if the reason has arrived or the pod's state is unknown. The wait is also over if a container
-        has restarted, other than after an OOM kill. Such a restart shows that the pod is not being terminated, because
-        the kubelet never restarts the containers of a terminating pod.
-        """
-        state = self._watched.state
-        if state is None or state.end:
-            return True
-        own = map(self.container, self._containers)
-        return any(one.restarts and not one.is_oom for one in own)
+    async def wait_stopped(self) -> None:
+        """Wait until none of the pod's commands run, and close the remaining connections."""
+        await self._stopped.wait()
+        for link in list(self._links):
+            self.drop(link)
 
     async def was_oom(self, container: str) -> bool:
         """Return whether a container that has restarted was killed for running out of memory.
@@ -388,21 +248,121 @@ class RunningPod:
                     await self._watched.wait(_RETRY_MAX_S)
         return self.container(container).is_oom
 
-    async def kill(self) -> None:
-        """Kill all commands, and wait until none is running."""
-        self._is_to_kill = True
-        self._end("its pod was ended")
-        await self._stopped.wait()
+    # --- from healthy to stopping to stopped ----------------------------------------------------------------
 
-    def note_deletion(self) -> None:
-        """Record that the agent is about to delete the pod, so that it is treated as stopping and is no longer kept
-        alive by lease renewals.
+    def _on_state_change(self) -> None:
+        """Begin to stop the pod if Kubernetes reports that it is gone or ending, or that a container has exited."""
+        state = self._watched.state
+        if state is None or state.uid != self.uid:
+            self._begin_stopping("its pod was removed by something other than Pistage")
+            return
+        termination_reason = state.end  # "" unless Kubernetes is terminating the pod
+        if termination_reason:
+            self._begin_stopping(termination_reason)
+        for name in self._containers:  # ignore any other containers, such as those that an admission webhook added
+            container = self.container(name)
+            if not container.ended:  # the kubelet's reason for the exit, which stays set after a restart
+                continue
+            self._busy_containers.discard(name)
+            # An OOM kill does not end the pod. Callers learn of it through `was_oom`.
+            if not container.is_oom and not termination_reason:
+                self._must_kill = True  # Kubernetes is not terminating the pod, so nothing else stops its commands
+                self._begin_stopping(f"its container {name} has ended ({container.ending})", may_be_by_kubernetes=True)
+        self._check_stopped()
+
+    def _on_commands_ended(self, container: str, why: str) -> None:
+        """Handle a supervisor's report that its container's commands have ended, with the reason code `why`."""
+        self._busy_containers.discard(container)
+        if why != RESTARTED:
+            self._begin_stopping(ENDS.get(why, "its pod was ended"), may_be_by_kubernetes=why == "stopped")
+        self._check_stopped()
+
+    def _check_stopped(self) -> None:
+        """If the pod is stopping, close its unused channels, and mark it as stopped once no container is busy."""
+        if not self._stop_reason:
+            return
+        for container in set(self._containers) - set(self._links.values()):
+            self._channels.end(container)  # a container does not exit while an exec runs in it
+        if not self._busy_containers:
+            self._stopped.set()
+
+    def _begin_stopping(self, reason: str, *, may_be_by_kubernetes: bool = False) -> None:
+        """Begin to stop the pod. Only the first reason counts.
+
+        With `may_be_by_kubernetes`, `lose` waits for Kubernetes to report whether and why it has stopped the pod.
         """
-        self._is_deleted = True
-        self._end("its pod was removed")
+        if self._stop_reason:
+            return
+        self._stop_reason = reason
+        self._lease.is_withheld = True  # no link renews the lease any more
+        self._awaits_termination_reason = may_be_by_kubernetes
+        if self._heartbeats is not None:
+            self._heartbeats.cancel()
+        self._namespace.begin(self._confirm_stopped())
+        self._check_stopped()
 
-    async def wait_stopped(self) -> None:
-        """Wait until none of the pod's commands run, and close the remaining connections."""
-        await self._stopped.wait()
-        for link in list(self._links):
-            self.drop(link)
+    async def _confirm_stopped(self) -> None:
+        """Obtain the proof that every busy container has stopped. The expiry of the lease is the last resort.
+
+        Once the lease has expired, `give_up` marks the pod as unreachable, so that all waits for its replies fail.
+        """
+        try:
+            async with asyncio.timeout_at(self._lease.over_at), asyncio.TaskGroup() as group:
+                asking = [group.create_task(self._poll_until_idle(name)) for name in self._busy_containers]
+                await self._stopped.wait()
+                for task in asking:
+                    task.cancel()
+        except TimeoutError:
+            self._lease.give_up()
+            self._stopped.set()
+        # If no container was busy, the block above ends at once, and so does not notice that the lease has expired.
+        if self._loop.time() >= self._lease.over_at:
+            self._lease.give_up()
+
+    async def _poll_until_idle(self, container: str) -> None:
+        """Poll a container's supervisor until its commands have ended. Order their kill if `_must_kill` is set."""
+        while container in self._busy_containers:
+            # If the agent has deleted the pod and need not kill anything, the kubelet's report of the exit is enough.
+            is_left_to_kubelet = self._is_deleted and not self._must_kill
+            if not is_left_to_kubelet:
+                with suppress(KubernetesGoneError, ExecutionError):
+                    await self._poll_supervisor(container)
+            await asyncio.sleep(_RETRY_MAX_S)
+
+    async def _poll_supervisor(self, container: str) -> None:
+        """Poll over one connection, until the container's commands have ended or the connection fails."""
+        with await self.open(container, is_urgent=True) as link:
+            while container in self._busy_containers:
+                await link.carry_out(order(SupervisorOrder.KILL) if self._must_kill else _NO_ORDER)
+                await asyncio.sleep(_RETRY_MIN_S)
+
+    # --- why Kubernetes stopped the pod ---------------------------------------------------------------------
+
+    async def _fetch_final_state(self) -> PodState | None:
+        """Return the pod's final state. If Kubernetes has stopped the pod, use its explanation as the stop reason."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TERMINATION_REASON_S):
+                while self._awaits_termination_reason and not self._is_termination_settled():
+                    await self._watched.wait(_TERMINATION_REASON_S)
+        state = await with_eviction_reason(
+            self._namespace.api, self.name, self.uid, self._watched.state, timeout_s=_TERMINATION_REASON_S
+        )
+        # After the agent's own deletion, `state.end` could merely describe that deletion.
+        may_be_stopped_by_kubernetes = self._awaits_termination_reason and not self._is_deleted
+        if may_be_stopped_by_kubernetes and state and state.end:
+            self._stop_reason = state.end
+        self._awaits_termination_reason = False
+        return state
+
+    def _is_termination_settled(self) -> bool:
+        """Return whether the agent can stop waiting for Kubernetes to report why the pod was terminated.
+
+        The wait is over if the reason has arrived or the pod's state is unknown. The wait is also over if a container
+        has restarted, other than after an OOM kill. Such a restart shows that the pod is not being terminated, because
+        the kubelet never restarts the containers of a terminating pod.
+        """
+        state = self._watched.state
+        if state is None or state.end:
+            return True
+        own = map(self.container, self._containers)
+        return any(one.restarts and not one.is_oom for one in own)

@@ -1,30 +1,26 @@
-"""Diagnostics for unknown keys in a pipeline file: typos, keys of other CI tools, and keys at the wrong level.
+"""Explains an unknown key in a pipeline file. The first of these explanations that fits is reported:
 
-Typos and keys of other tools are errors on submission, because the pipeline would otherwise run at a time, in a place
-or in a way that its author did not intend.
+1. The key is not supported yet, such as `triggers`.
+2. It is valid only at another *level*. A level is a kind of mapping, and `level.what` is its name, such as "a task".
+3. It is another CI tool's key, such as `depends_on`. The tables at the end of this module say what to write instead.
+4. A colon or a space is missing, as in `{when:false}`.
+5. It is a misspelling, such as `neds`.
 
-Such a probable mistake has the severity "slip", which is only a warning in a file that is already stored.
+Most of these are probable mistakes, with the severity "slip": an error on submission, because the pipeline would not
+run as intended, but a warning in a file that is already stored. A *note* is a key that the author probably wrote as
+documentation, and gets only a warning.
 
-A "level" is a kind of mapping, and `level.what` is its name, such as "a task". `homes` tells where each key belongs:
+`homes` tells where each known key belongs. `home.level` is the first of file, task and step that accepts it. The keys
+of case 2 also have `home.only`, which names all such levels, as in "a task or a step".
 
-- `home.level` names the first of file, task and step that accepts the key.
-- `home.only` names all levels that accept it, as in "a task or a step". Only some keys have this. Anywhere else, they
-  get `_misplaced_key` at once. The other keys get `_key_of_another_level`, and only if no other explanation fits.
-- `home.is_minor` means that misplacing the key is only a warning.
-
-A "note" is a key that the author probably wrote as documentation, so it gets only a warning. The sets of keys, such as
-`WORK` and `GUARDS`, and the tables of advice are at the end of this module.
-
-There are two dialects: YAML files with `tasks`, and "pipeline JSON", which has other names for some keys.
-`level.is_pipeline` is true for the levels of pipeline JSON. `level.has_work` is true for files, tasks and steps, which
-can contain commands, and false for smaller mappings such as `retry`.
+`level.has_work` is true for files, tasks and steps, and false for smaller mappings such as `retry`. `level.is_pipeline`
+marks the second dialect, "pipeline JSON", which has other names for some keys.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from itertools import pairwise
 from typing import Final, Literal
 
 from pistage.core.definition.document.declaration import Level
@@ -36,9 +32,40 @@ from pistage.core.definition.document.foreign_hints import (
     hint_for_action,
     hint_for_condition,
 )
+from pistage.core.definition.document.key_suggestions import hint_of_valid_keys, normalize_key
 from pistage.core.values.nodes import shortened
 from pistage.errors import closest_match
 from pistage.value import Frozen, replace
+
+#: Keys of features that do not exist yet. They are always errors, since silently ignoring them would be wrong.
+UNSUPPORTED_KEYS: Final = frozenset({"triggers"})
+#: Keys that define what runs, in both dialects.
+WORK: Final = frozenset(
+    {"run", "script", "command", "entrypoint", "entryPoint", "dep", "steps", "tasks", "pipelineTasks"}
+)
+#: Keys that decide whether and when a task or step runs.
+GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "retires", "paths", "changed"})
+#: Known keys that are probably notes when they appear at another level.
+_NOTES_AT_OTHER_LEVELS: Final = frozenset({"name", "description", "todo", "language", "file", "from", "call"})
+#: Known keys that resemble common notes, such as `TODO` and `built`.
+_KEYS_RESEMBLING_NOTES: Final = frozenset({"todo", "build", "publish", "docker", "wait", "call"})
+
+#: Matches a key that YAML joined to its value, as in `{when:false}` and `{needs build}`. The form with a space is
+#: limited to `when` and `needs`, since other words may start a free-text note.
+_KEY_JOINED_TO_VALUE: Final = r"(?P<colon>\w+):|(?P<blank>when|needs) +\S"
+#: The names that pipeline JSON has for the keys of a pipeline file.
+_NAMES_IN_JSON: Final[Mapping[str, str]] = {
+    "needs": "dependencies",
+    "env": "environment",
+    "workdir": "workingDir",
+    "entrypoint": "entryPoint",
+    "run": "command",
+    "tasks": "pipelineTasks",
+    "schedule": "crontab",
+    "may_fail": "mayFail",
+}
+
+_Severity = Literal["error", "slip", "warning"]
 
 
 class UnknownKey(Frozen, kw_only=False):
@@ -57,7 +84,9 @@ class UnknownKey(Frozen, kw_only=False):
 
 
 class _Advice(Frozen, kw_only=False):
-    called: str  # Pistage's name for the key; "" if there is no equivalent
+    """What to write instead of another tool's key."""
+
+    equivalent: str  # Pistage's name for the key; "" if there is none
     hint: str
 
 
@@ -72,7 +101,7 @@ def explain_unknown_key(
     """
     homes = homes or {}
     if key in UNSUPPORTED_KEYS:
-        return UnknownKey("not-yet", f"'{key}' is not supported yet", _ADVICE[_plain(key)].hint, "error")
+        return UnknownKey("not-yet", f"'{key}' is not supported yet", _ADVICE[normalize_key(key)].hint, "error")
     home = homes.get(key)
     if home is not None and home.only:  # a known key that is valid only at other levels
         return _misplaced_key(key, home, level, value)
@@ -80,11 +109,7 @@ def explain_unknown_key(
         return _misspelt_key(key, level, value, homes)
     advice = _advice_for(key, level, value)
     if advice is not None and not _lacks_plural_s(key, advice, level):
-        if advice.called == "dep" and (hint := hint_for_action(value)):
-            return UnknownKey("unknown-key", f"'{shortened(value)}' is a GitHub action", hint, called="dep")
-        if advice.called == "when" and (hint := hint_for_condition(value)):
-            advice = replace(advice, hint=hint)
-        return _key_of_another_tool(key, advice, level, homes)
+        return _key_with_advice(key, advice, level, value, homes)
     return _mistyped_punctuation(key, level) or _misspelt_key(key, level, value, homes)
 
 
@@ -93,12 +118,21 @@ def misspelt_run(keys: Iterable[str]) -> str | None:
     return next((key for key in keys if closest_match(key, ("run",))), None)
 
 
+def _key_with_advice(key: str, advice: _Advice, level: Level, value: str, homes: Mapping[str, KeyHome]) -> UnknownKey:
+    """Return the diagnostic for another tool's key, with a better hint if its value is a known action or condition."""
+    if advice.equivalent == "dep" and (hint := hint_for_action(value)):
+        return UnknownKey("unknown-key", f"'{shortened(value)}' is a GitHub action", hint, called="dep")
+    if advice.equivalent == "when" and (hint := hint_for_condition(value)):
+        advice = replace(advice, hint=hint)
+    return _key_of_another_tool(key, advice, level, homes)
+
+
 def _lacks_plural_s(key: str, advice: _Advice, level: Level) -> bool:
     """Return whether another tool's key is more likely a valid key of `level` without its final "s".
 
     For example, `task` is another tool's word for `dep`. At a level that accepts `tasks` but not `dep`, it is a typo.
     """
-    return f"{key}s" in level.keys and advice.called not in level.keys
+    return f"{key}s" in level.keys and advice.equivalent not in level.keys
 
 
 def _misplaced_key(key: str, home: KeyHome, level: Level, value: str) -> UnknownKey:
@@ -116,13 +150,13 @@ def _misplaced_key(key: str, home: KeyHome, level: Level, value: str) -> Unknown
     return UnknownKey("misplaced-key", message, hint, _severity_if_misplaced(key, home, level, value))
 
 
-def _severity_if_misplaced(key: str, home: KeyHome, level: Level, value: str) -> Literal["error", "slip", "warning"]:
+def _severity_if_misplaced(key: str, home: KeyHome, level: Level, value: str) -> _Severity:
     if key == "docker":
         # This is never an "error": releases without this key stored files that have it, and those must keep working.
         return "slip" if level.has_work else "warning"
     if key == "wait":  # it may be a note, so judge it by its value, like a misspelling of `wait`
-        return _severity_near(key, value)
-    return "warning" if home.is_minor else "error"
+        return _severity_of_misspelling(key, value)
+    return "warning" if home.is_minor else "error"  # `is_minor` marks the keys that are harmless if misplaced
 
 
 def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
@@ -131,14 +165,15 @@ def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
     Advice for this particular value is preferred, then advice for this kind of mapping (`level`), then general advice
     for the key. Advice for a value only refines the other two: without either of them, the result is None.
     """
-    name = _plain(key)
+    name = normalize_key(key)
     for_any_value = _OWN.get(level.what, {}).get(name)
     if for_any_value is None and level.has_work:
         for_any_value = _ADVICE.get(name)
     if for_any_value is None:
         return None
     for pattern, rows in _BY_VALUE.items():
-        applies_here = level.has_work or pattern == _OFF  # in a mapping such as `schedule`, only the value false counts
+        # In a mapping without commands, such as `schedule`, only the value false counts.
+        applies_here = level.has_work or pattern == _VALUE_FALSE
         if name in rows and applies_here and re.fullmatch(pattern, value):
             return replace(rows[name], hint=rows[name].hint.replace("<value>", shortened(value)))
     return for_any_value
@@ -146,7 +181,7 @@ def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
 
 def _mistyped_punctuation(key: str, level: Level) -> UnknownKey | None:
     """Return the diagnostic for a key with a missing colon or space, or for a mistyped `<<`. Otherwise return None."""
-    joined = re.match(_JOINED, key)
+    joined = re.match(_KEY_JOINED_TO_VALUE, key)
     head = (joined["colon"] or joined["blank"]) if joined else None
     if head in level.keys:
         message = f"'{shortened(key)}' is read as one key, which is not recognized in {level.what}"
@@ -166,28 +201,28 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
     if key.startswith("."):
         hint = f"call it 'x-{shortened(key[1:])}', give it an anchor, and merge it with <<: *NAME"
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", hint, "warning")
-    note = _NOTES.get(_plain(key))
+    note = _NOTES.get(normalize_key(key))
     if level.has_work and note is not None:
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", note, "warning")
 
     near = closest_match(key, sorted(level.keys))
     if near is not None:
-        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?", _severity_near(near, value))
+        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?", _severity_of_misspelling(near, value))
 
     keys_of_other_levels = [name for name, home in homes.items() if home.only]
     near = closest_match(key, keys_of_other_levels)
     if near is not None:
         hint = f"did you mean '{near}'? it belongs to {homes[near].only}"
-        return UnknownKey("unknown-key", unrecognized, hint, _severity_near(near, value))
+        return UnknownKey("unknown-key", unrecognized, hint, _severity_of_misspelling(near, value))
 
     near = closest_match(key, _LONG_FOREIGN_NAMES) if level.has_work else None
     advice = _advice_for(near, level, value) if near else None
     if advice is not None:
         return _key_of_another_tool(key, advice, level, homes)
-    return _key_of_another_level(key, level, value, homes)
+    return _unexplained_key(key, level, value, homes)
 
 
-def _severity_near(known: str, value: str) -> Literal["slip", "warning"]:
+def _severity_of_misspelling(known: str, value: str) -> _Severity:
     """Return the severity for a key that resembles the key `known`.
 
     It is only a warning if the key may be a note, as `built: 2024` is although it resembles `build`. But a key such as
@@ -195,7 +230,7 @@ def _severity_near(known: str, value: str) -> Literal["slip", "warning"]:
     """
     if known == "wait" and _is_mapping_with("runs", value):
         return "slip"
-    return "warning" if known in _NEAR_NOTES else "slip"
+    return "warning" if known in _KEYS_RESEMBLING_NOTES else "slip"
 
 
 def _is_mapping_with(key: str, value: str) -> bool:
@@ -203,7 +238,7 @@ def _is_mapping_with(key: str, value: str) -> bool:
     return value.startswith("{") and key in value[1:].split()
 
 
-def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str, KeyHome]) -> UnknownKey:
+def _unexplained_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHome]) -> UnknownKey:
     """Return the diagnostic for an unknown key that no other explanation fits.
 
     `level` is the kind of mapping that contains the key: a file, a task or a step. A key that appears to belong in
@@ -211,7 +246,7 @@ def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str
     """
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
     home = homes.get(key, KeyHome())
-    may_be_note = home.is_minor or key in _ALSO_NOTES
+    may_be_note = home.is_minor or key in _NOTES_AT_OTHER_LEVELS
     if home.level and not may_be_note:
         hint = "it belongs at another level: correct its indentation, or move it"
         return UnknownKey("misplaced-key", f"'{key}' has no effect in {level.what}", hint)
@@ -222,134 +257,64 @@ def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str
     near = key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "retires", "needs"))
     if near:
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
-    return UnknownKey("unknown-key", f"{unrecognized} and is ignored", _hint_of_valid_keys(key, level), "warning")
-
-
-def _hint_of_valid_keys(key: str, level: Level) -> str:
-    """List the keys of a small mapping. For a large one, name only those nearest to `key`, and the reference page."""
-    custom = "custom keys start with 'x-'"
-    if len(level.keys) <= _LISTED_KEYS_MAX:
-        return f"{level.what} can have {', '.join(sorted(level.keys))}; {custom}"
-    hint = f"see {_REFERENCE_PAGE} for all keys; {custom}"
-    ineffective_keys = {declared.name for declared in level.declared if not declared.has_effect}
-    nearest = [f"'{name}'" for name in _nearest_keys(key, level.keys - ineffective_keys)]
-    if not nearest:
-        return hint
-    subject = "the nearest key is" if len(nearest) == 1 else "the nearest keys are"
-    return f"{subject} {', '.join(nearest)}; {hint}"
-
-
-def _nearest_keys(key: str, known: Iterable[str]) -> list[str]:
-    """Return the few `known` keys that share the most pairs of letters with `key`, relative to their length.
-
-    Unlike `closest_match`, this also finds keys that are more than a typo away, such as `timeout` for `time_limit`.
-    """
-    pairs = _letter_pairs(key[:_COMPARED_CHARS_MAX])
-    similarity = {}
-    for name in sorted(known):
-        other = _letter_pairs(name)
-        shared = pairs & other
-        share = len(shared) / len(pairs | other)
-        if len(shared) > 2 and share >= _SIMILARITY_MIN:  # a common ending such as "er" already gives two pairs
-            similarity[name] = share
-    return sorted(similarity, key=lambda name: -similarity[name])[:_NEAREST_KEYS_MAX]
-
-
-def _letter_pairs(key: str) -> set[tuple[str, str]]:
-    """Return the pairs of adjacent letters in a key. The first and the last letter also pair with a space."""
-    return set(pairwise(f" {_plain(key)} "))
+    return UnknownKey("unknown-key", f"{unrecognized} and is ignored", hint_of_valid_keys(key, level), "warning")
 
 
 def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
     """Return the diagnostic for a key that has another name in Pistage, or no equivalent."""
     if level.is_pipeline:
         advice = _advice_for_json(advice, level)
-    called = advice.called
+    equivalent = advice.equivalent
     hint = advice.hint
-    where = _level_of_equivalent(called, level, homes)
+    where = _level_of_equivalent(equivalent, level, homes)
     code = "unknown-key"
     if where is None:
         message = f"'{shortened(key)}' is not recognized in {level.what}"
-    elif called == key and where == level.what:  # `tasks` in a single-step file
+    elif equivalent == key and where == level.what:  # `tasks` in a single-step file
         message = f"'{key}' cannot be combined with a top-level command"
         hint = "move the command into a task"
-    elif called == key:
+    elif equivalent == key:
         code = "misplaced-key"
         message = f"'{key}' has no effect in {level.what}: it belongs to {where}"
     else:
-        message = f"'{shortened(key)}' is called '{called}' here"
+        message = f"'{shortened(key)}' is called '{equivalent}' here"
         if where != level.what:
             message = f"{message}, and belongs to {where}"
     # At the top level, these keys are often just the author's metadata rather than agent labels or files, so only warn.
-    is_note = level.what == "a pipeline file" and _plain(key) in {"tags", "labels", "files", "reports"}
-    return UnknownKey(code, message, hint, "warning" if is_note else "slip", called=called)
+    is_note = level.what == "a pipeline file" and normalize_key(key) in {"tags", "labels", "files", "reports"}
+    return UnknownKey(code, message, hint, "warning" if is_note else "slip", called=equivalent)
 
 
-def _level_of_equivalent(called: str, level: Level, homes: Mapping[str, KeyHome]) -> str | None:
-    """Return the level at which the author can write Pistage's key `called`, such as "a task", or None for nowhere."""
-    if called in level.keys:
+def _level_of_equivalent(equivalent: str, level: Level, homes: Mapping[str, KeyHome]) -> str | None:
+    """Return the level at which the author can write the key `equivalent`, such as "a task", or None for nowhere."""
+    if equivalent in level.keys:
         return level.what
     if level.is_pipeline:  # other levels are not suggested in pipeline JSON
         return None
-    return homes.get(called, KeyHome()).level
+    return homes.get(equivalent, KeyHome()).level
 
 
 def _advice_for_json(advice: _Advice, level: Level) -> _Advice:
     """Adapt advice, which is written for files with `tasks`, to a level of pipeline JSON."""
-    called = _IN_JSON.get(advice.called, advice.called)
+    equivalent = _NAMES_IN_JSON.get(advice.equivalent, advice.equivalent)
     hint = advice.hint
-    if not called:  # no key is equivalent in either dialect
+    if not equivalent:  # no key is equivalent in either dialect
         hint = f"in a file with 'tasks': {hint}"
-    elif called not in level.keys:
+    elif equivalent not in level.keys:
         hint = f"a pipeline file with 'tasks' supports it: {hint}"
-    elif called != advice.called:  # pipeline JSON has its own name for the key
-        hint = f'write "{called}"' + (', as in ["sh", "-c", "make"]' if called == "command" else "")
-    return _Advice(called, hint)
+    elif equivalent != advice.equivalent:  # pipeline JSON has its own name for the key
+        hint = f'write "{equivalent}"' + (', as in ["sh", "-c", "make"]' if equivalent == "command" else "")
+    return _Advice(equivalent, hint)
 
 
-#: Keys of features that do not exist yet. They are always errors, since silently ignoring them would be wrong.
-UNSUPPORTED_KEYS: Final = frozenset({"triggers"})
-#: Keys that define what runs, in both dialects.
-WORK: Final = frozenset(
-    {"run", "script", "command", "entrypoint", "entryPoint", "dep", "steps", "tasks", "pipelineTasks"}
-)
-#: Keys that decide whether and when a task or step runs.
-GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "retires", "paths", "changed"})
-#: Known keys that are probably notes when they appear at another level.
-_ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from", "call"})
-#: Known keys that resemble common notes, such as `TODO` and `built`.
-_NEAR_NOTES: Final = frozenset({"todo", "build", "publish", "docker", "wait", "call"})
-
-_REFERENCE_PAGE: Final = "docs/reference/pipeline-keys.md"
-_LISTED_KEYS_MAX: Final = 10  # a hint lists all keys of a mapping that has no more than these
-_NEAREST_KEYS_MAX: Final = 3
-_SIMILARITY_MIN: Final = 0.25  # the shared fraction of two keys' letter pairs
-_COMPARED_CHARS_MAX: Final = 100  # of an unknown key, which can be of any length
-
-#: Matches a key that YAML joined to its value, as in `{when:false}` and `{needs build}`. The form with a space is
-#: limited to `when` and `needs`, since other words may start a free-text note.
-_JOINED: Final = r"(?P<colon>\w+):|(?P<blank>when|needs) +\S"
-#: The names that pipeline JSON has for the keys of a pipeline file.
-_IN_JSON: Final[Mapping[str, str]] = {
-    "needs": "dependencies",
-    "env": "environment",
-    "workdir": "workingDir",
-    "entrypoint": "entryPoint",
-    "run": "command",
-    "tasks": "pipelineTasks",
-    "schedule": "crontab",
-    "may_fail": "mayFail",
-}
-
-
-def _plain(key: str) -> str:
-    """Normalize a key so that `runs-on`, `runs_on` and `runsOn` are equal."""
-    return key.replace("-", "").replace("_", "").lower()
+# --- tables of advice ---
 
 
 def _rows(*rows: tuple[str, str, str]) -> Mapping[str, _Advice]:
     """Index advice by normalized name. A row has Pistage's key, other tools' names separated by spaces, and a hint."""
-    return {_plain(name): _Advice(called, hint) for called, names, hint in rows for name in names.split()}
+    return {
+        normalize_key(name): _Advice(equivalent, hint) for equivalent, names, hint in rows for name in names.split()
+    }
 
 
 #: The hint for the trigger keys of other tools.
@@ -364,7 +329,7 @@ _SHARDS: Final = "for several jobs, write matrix: {shard: [1, 2, 3, 4]} in the t
 #: Each row has a Pistage key, its names in other tools, and a hint. The key is "" unless it means the same at every
 #: level. The tools are GitHub, GitLab, Woodpecker, Drone, Argo, Tekton, Compose, Airflow, Dagu, Buildkite, CircleCI and
 #: Azure. Purely informational keys (`id`, `version`) are omitted.
-_TABLE: Final = (
+_FOREIGN_KEYS: Final = (
     ("when", "when if condition rules only branches filters enabled run_if only_if", f"for example, write {ON_MAIN}"),
     ("paths", "paths changes if_changed", "write paths: [src, '!**/*.md'] in a task, or in 'on' for the whole file"),
     ("", "paths_ignore", "write paths: ['**', '!docs/**'] in a task, or in 'on' for the whole file"),
@@ -469,10 +434,10 @@ _TABLE: Final = (
     ("", "mail_on email email_on_failure", "add a last step with dep: Send Mail and when: failure"),
     ("approve", "approval approvals manual block", WAIT_FOR_APPROVAL),
 )
-_ADVICE: Final = _rows(*_TABLE)
+_ADVICE: Final = _rows(*_FOREIGN_KEYS)
 #: Keys of other tools that can be ignored without changing the run, each with a hint.
 _NOTES: Final[Mapping[str, str]] = {
-    _plain(name): why
+    normalize_key(name): why
     for names, why in (
         ("id", "pass values to other tasks with 'outputs'"),
         ("permissions", "steps get no automatic token; request one with 'provider_token', or pass one with 'secrets'"),
@@ -487,24 +452,25 @@ _NOTES: Final[Mapping[str, str]] = {
     )
     for name in names.split()
 }
-_FOREIGN_NAMES: Final = tuple(name for _, names, _ in _TABLE for name in names.split())
+_FOREIGN_NAMES: Final = tuple(name for _, names, _ in _FOREIGN_KEYS for name in names.split())
 #: Names that are also recognized when misspelled. A key that resembles a short name is more likely the author's own.
 #: `commands` is left out too, because `comments` would count as its misspelling.
-_LONG_FOREIGN_NAMES: Final = tuple(name for name in _FOREIGN_NAMES if len(_plain(name)) > 6 and name != "commands")
+_LONG_FOREIGN_NAMES: Final = tuple(
+    name for name in _FOREIGN_NAMES if len(normalize_key(name)) > 6 and name != "commands"
+)
 
 _CONDITIONS: Final = "when if condition only except branch branches"
 _ONLY_IF: Final = f"put the condition in 'when' of the pipeline, a task or a step: {ON_MAIN}"
-_OFF: Final = "(?i)false"
-#: Advice that depends on the value, keyed by a pattern for it. The first match wins. Inside another key,
-#: such as `schedule`, only `_OFF` applies. The patterns match the value's summary (see `explain_unknown_key`): for
-#: example, `\{changes` matches a mapping whose only key is `changes`, and `\[` matches any list.
+_VALUE_FALSE: Final = "(?i)false"
+#: Advice that depends on the value, keyed by a pattern for it. The first match wins. The patterns match the value's
+#: summary (see `explain_unknown_key`): `\{changes` matches a mapping whose only key is `changes`, and `\[` any list.
 _BY_VALUE: Final[Mapping[str, Mapping[str, _Advice]]] = {
     r"\d+(\.\d+)?": _rows(
         ("timeout", "timeout_minutes timeout_in_minutes", "write timeout: <value>m"),
         ("timeout", "timeout_sec timeout_seconds active_deadline_seconds", "write timeout: <value>s"),
     ),
     "(?i)true": _rows(("", "skip disabled", "write when: false"), ("", "enabled", "remove it: that is the default")),
-    _OFF: _rows(
+    _VALUE_FALSE: _rows(
         ("when", "enabled", "write when: false"),
         (
             "",

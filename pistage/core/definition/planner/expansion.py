@@ -1,28 +1,21 @@
-"""Expansion of tasks into the steps of a plan: follows each `dep`, renders templates and assigns steps to containers.
+"""Expands the tasks of a pipeline file into the steps of a plan, and assigns each step to a container.
 
-A `dep` is replaced by the steps of the action that it names. Keys on the `dep` step, including `with` and `image`,
-override the action's own. Settings of the caller's task and file apply where the action has none.
+A `dep` is replaced by the steps of the action that it names. For example, `[{dep: Setup, image: node}, {run: make}]`
+becomes the steps of `Setup`, starting in a container of `node`, and then `make` in the container where `Setup` ended.
+Expansion is therefore recursive: `Expander.group` expands a task's steps, and a `dep` expands the action's tasks.
 
-Terms in this module:
+Three parameters recur:
 
-- `use` is the `CallSite` of the file being expanded: one use of a pipeline or action, with what its caller passes.
-  `use.is_root` means that the file's tasks become tasks of the run. It is false for a file that a `dep` inlines.
-- A "group" is a task as it is written in that file. `task` builds the task of the plan, into which the groups of called
-  actions are inlined.
-- A "context" is a container of the plan. The "exit" of a step or group is the container that the next step inherits.
-- A "verdict" is an evaluated `when`. It is "late" if it can only be decided during the run.
-- "Reactions" are the failure hooks in a step's `on` key.
-- A "todo" is a key that marks what `pistage import` could not convert. It makes its task fail.
-- `use.call` describes the `call` that added the file's tasks to the run. Its `depth` counts the nested calls.
-- `use.chain` has the names in the `call` and `dep` keys that lead to the file, outermost first.
-- `use.caller` is the location of the outermost `dep` step that leads to the file, or None. Errors are reported there.
-- `use.entry` is the container of the step before that file's `dep`, in which its first step can continue.
-- `use.conditions` has the late verdicts of the calling steps and actions. They apply to every step of the file.
-- `use.is_file` means that the file comes from a repository, and is not an action.
-- In `images`, `replacement` overrides the first step's own image, and `fallback` applies only if it has none.
-- `use.asking(settings)` labels the secrets in `settings` with the action that asks for them.
-- Settings apply in this order of precedence, where `a.over(b)` lets `a` win: `use.beside` (on the calling `dep` step),
-  the step's, the group's, `use.own` (the file's), and `use.far` (the caller's task and file).
+- `use` is the `CallSite` of the file being expanded, with all that its caller passes in. `use.is_root` means that the
+  file's tasks become tasks of the run. It is false for an action that a `dep` inlines.
+- `group` is a task as it is written in that file.
+- `task` builds the task of the run, into which the groups of actions are inlined.
+
+A *context* is a container of the plan. The *exit* of a step is the container that the next step inherits. A *verdict*
+is an evaluated `when`, and is *late* if only the run can decide it.
+
+Settings are merged with `a.over(b)`, which lets `a` win. The order is `use.beside` (on the calling `dep` step), the
+step's, the group's, `use.own` (the file's), and `use.far` (the caller's task and file).
 """
 
 from __future__ import annotations
@@ -30,11 +23,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pistage.core.definition.document.declaration import KeyPlacement
-from pistage.core.definition.document.fields import check_unused_text, command_line_field, strings_field
+from pistage.core.definition.document.fields import check_unused_text
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.misplaced_work import is_guard
 from pistage.core.definition.keys.levels import SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings
+from pistage.core.definition.planner import step_keys
 from pistage.core.definition.planner.action_body import body_of
 from pistage.core.definition.planner.call_sites import CallSite, has_own_images
 from pistage.core.definition.planner.dep_warnings import StorageUsers, check_meaning
@@ -44,14 +37,13 @@ from pistage.core.definition.planner.nesting import check_nested_group
 from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, workspace_in_call, workspace_with_files
-from pistage.core.definition.readers.builds import BuildReader
 from pistage.core.definition.readers.conditions import (
     ConditionResult,
     decide_when,
     evaluate_effects,
 )
 from pistage.core.definition.readers.deployments import deploys_field
-from pistage.core.definition.readers.failure_hooks import FailureHooks, parse_failure_hooks
+from pistage.core.definition.readers.failure_hooks import FailureHooks
 from pistage.core.definition.readers.images import (
     NO_CONTAINER,
     UNKNOWN,
@@ -59,29 +51,26 @@ from pistage.core.definition.readers.images import (
     PreviousContainer,
     check_inherits,
     container_left_by,
-    image_field,
     inherited_context,
 )
 from pistage.core.definition.readers.matrix import MatrixReader, names_in_matrix
-from pistage.core.definition.readers.plugin_settings import plugin_settings
 from pistage.core.definition.readers.scripts import program_of, title_of
 from pistage.core.definition.readers.storage import declared_networks, declared_volumes
 from pistage.core.definition.readers.tools import check_requirements
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, StepSource, TaskSource
-from pistage.core.definition.source.shell_warnings import check_command
-from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import MATRIX, RuntimeNames, RuntimeString
 from pistage.core.definition.templates.scope import Scope, ScopedParameter, ValueSupplier
 from pistage.core.definition.templates.taint import mark_tainted
 from pistage.core.definition.templates.template import has_template
 from pistage.core.definition.templates.untrusted_inputs import MESSAGE_INPUTS
-from pistage.core.definition.templates.unused_parameters import UsedParameters, report_unused, used_in
-from pistage.core.plans.builds import ENGINE_IMAGE, Build, Publication
+from pistage.core.definition.templates.unused_parameters import UsedParameters, used_in
+from pistage.core.plans.builds import ENGINE_IMAGE
 from pistage.core.plans.languages import SHELL
 from pistage.core.plans.plan import (
     RETRIED_DEFAULT,
+    FailureClass,
     Network,
     Program,
     SequenceBlock,
@@ -95,8 +84,7 @@ from pistage.core.plans.plan import Node as PlanNode
 from pistage.core.plans.runtime_expressions import LateValue, Matrix
 from pistage.core.plans.tools import with_own_variables
 from pistage.core.plans.variants import step_name_for
-from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition, shortened, walk_nodes
-from pistage.core.values.text import with_newlines
+from pistage.core.values.nodes import MapNode, SourcePosition, shortened
 from pistage.value import Frozen, Mutable, field, replace
 
 #: Keys that are not valid on a `dep` step, each with a hint on what to do instead.
@@ -180,7 +168,7 @@ class Expander(Mutable, kw_only=False):
         `use` holds the parameters and settings of the file that contains the task. Prepare `use` with `settled` first.
         """
         report = use.definition.report
-        task.todos += group.todos
+        task.todos += group.todos  # what `pistage import` could not convert; it makes the task fail
         is_called_directly = len(use.chain) == use.call.depth + 1  # by a `dep` in a task of the run
         if task.takes_matrix and is_called_directly:  # the task's only step is this action, which has a matrix
             use, group = self._move_matrix_to_task(use, group, task)
@@ -221,12 +209,13 @@ class Expander(Mutable, kw_only=False):
         """Expand the steps of `group` in order, passing each step's container on to the next step."""
         # The timeout and retries of a task of the run apply to the whole task, so its steps do not inherit them.
         base = replace(settings, timeout_s=None, retry=None) if use.is_root else settings
-        first_images = self._images_of(use, group)
+        first_images = self._first_images_of(use, group)
         images = first_images
         previous = use.entry
         children: list[PlanNode] = []
         for step in group.steps:
-            node, exit_ = self._step(use, step, StepSurroundings(base, images, previous, task))
+            expand = self._expand_command if step.dep is None else self._expand_dep
+            node, exit_ = expand(use, step, StepSurroundings(base, images, previous, task))
             if exit_.context != NO_CONTAINER.context:  # a `build` or `publish` step leaves no container
                 previous = exit_
                 images = InheritedImages()  # later steps inherit that container instead of an image
@@ -266,7 +255,7 @@ class Expander(Mutable, kw_only=False):
         if use.is_root or use.skip_reason is None:
             task.add_approval(approval, *_error_location(use, group))
 
-    def _images_of(self, use: CallSite, group: TaskSource) -> InheritedImages:
+    def _first_images_of(self, use: CallSite, group: TaskSource) -> InheritedImages:
         """Return the container images that the first step of the task `group` inherits.
 
         An image set by the step that calls this action takes precedence. Next comes the task's `image`, then the
@@ -278,61 +267,45 @@ class Expander(Mutable, kw_only=False):
             check_unused_text(use.definition.report, use.definition.image, "image")
         for node in (group.image, use.definition.image):
             if node is not None:
-                own = self._image(node, use.scope, use)
+                own = step_keys.read_image(self.renderer, node, use.scope, use)
                 return replace(use.images, fallback=own or use.images.fallback)
         return use.images
 
-    def _image(self, node: Node | None, scope: Scope, use: CallSite) -> str | None:
-        report = use.definition.report
-        if node is None:
-            return None
-        self.renderer.scripts.check_image(node, scope, report)
-        return image_field(report, self.renderer.node(node, scope, report, SpecialValues.LATE))
-
-    def _step(
-        self, use: CallSite, step: StepSource, surroundings: StepSurroundings
-    ) -> tuple[PlanNode | None, PreviousContainer]:
-        """Return the step's node of the plan and its exit. The node is None if the step's action cannot be loaded."""
-        if step.dep is not None:
-            return self._dep(use, step, surroundings)
-        return self._run(use, step, surroundings)
-
     # --- steps that run a command ---
 
-    def _run(
+    def _expand_command(
         self, use: CallSite, step: StepSource, surroundings: StepSurroundings
     ) -> tuple[PlanNode | None, PreviousContainer]:
+        """Return the step of the plan, and its exit."""
         report = use.definition.report
         task = surroundings.task
-        verdict = self._verdict(use, step)
-        scope = self._scope_of_step(use, step, verdict)
-        own = self._settings_of(step, scope, use)
+        verdict = step_keys.read_condition(self.renderer, use, step)
+        scope = step_keys.read_scope(self.renderer, use, step, verdict)
+        own = step_keys.read_own_settings(self.renderer, step, scope, use)
         self.storage_users.add(use, own, task)
         base = surroundings.base.without_step_fields("tools") if step.is_plugin else surroundings.base
         settings = use.beside.over(own.over(base))
-        build, publish, settings = self._build(step, scope, use, settings)
-        own_image = self._image(step.node.get("image"), scope, use)
+        build, publish, settings = step_keys.read_image_work(self.renderer, step, scope, use, settings)
+        own_image = step_keys.read_image(self.renderer, step.node.get("image"), scope, use)
         images = surroundings.images
         image = ENGINE_IMAGE if build else (images.replacement or own_image or images.fallback)
         program = None if step.node.get("script") is None else program_of(step.node, report, self.library.languages)
-        context = self._context(use, step, surroundings, image, settings, program=program)
-        self._check_own_parameters(step, scope, report)
+        context = self._choose_container(use, step, surroundings, image, settings, program=program)
+        step_keys.check_own_parameters(self.renderer, step, scope, report)
         if not scope.is_skipped:
             task.add_services(settings.services, report, step.node)
             task.add_constraints(own.constraints, _with_condition(use.conditions, verdict))
-        reactions = use.reactions.over(self._reactions(step, scope, use))
-        # `exported` has the parameters that the step's command receives. `inherited` has only those of the file.
-        # If the task has `reuse.parameters`, `task.exported` drops the file's parameters that are not named there.
-        exported = task.exported(scope, use.scope) if use.is_root else scope
-        inherited = task.exported(use.scope, use.scope) if use.is_root else use.scope
+        hooks = use.reactions.over(step_keys.read_failure_hooks(self.renderer, step, scope, use))
+        exported = task.exported(scope, use.scope) if use.is_root else scope  # the parameters that the command receives
+        inherited = task.exported(use.scope, use.scope) if use.is_root else use.scope  # those among them of the file
         planned = Step(
             id=task.next_id(),
             name=_written_name(step, scope, is_program=program is not None),
             context=context,
-            script=self._script(step, scope, use),
+            script=step_keys.read_script(self.renderer, step, scope, use),
             program=program,
-            entrypoint=self._words(step, "entrypoint", scope, use),
-            command=self._words(step, "command", scope, use),
+            entrypoint=step_keys.read_arguments(self.renderer, step, "entrypoint", scope, use),
+            command=step_keys.read_arguments(self.renderer, step, "command", scope, use),
             env=_env_of(step, own, settings),
             secrets=tuple(settings.secrets.values()),
             parameters=self.renderer.parameters(exported, report, step.node),
@@ -340,13 +313,10 @@ class Expander(Mutable, kw_only=False):
             when=verdict.when or When.SUCCESS,
             skip_reason=use.skip_reason or verdict.skip_reason,
             is_async=step.is_async or (use.is_root and use.definition.is_async),
-            # How often the step is retried. `tries` is the limit in the key `retry`, which the key `on` overrides.
-            retries=(settings.tries or 0) if reactions.retries is None else reactions.retries,
-            # Which classes of failure are retried. The default applies with `on`, and while the cluster has old
-            # masters that know no others (`may_share` is then false).
-            retried=settings.retried if reactions.retries is None and self.budget.may_share else RETRIED_DEFAULT,
-            reentry=reactions.reentry or (),
-            failed=reactions.failed or (),
+            retries=(settings.tries or 0) if hooks.retries is None else hooks.retries,  # `on` overrides `retry`
+            retried=self._retried_failures(settings, hooks),
+            reentry=hooks.reentry or (),
+            failed=hooks.failed or (),
             action=use.title,
             may_fail=step.may_fail,
             cache=FilesReader(report, self.renderer, scope).of_step(step.node.get("cache")),
@@ -359,6 +329,13 @@ class Expander(Mutable, kw_only=False):
         )
         planned = self._finish_step(planned, use, step, task, verdict, exported=exported, inherited=inherited)
         return planned, NO_CONTAINER if build or publish else PreviousContainer(context=context)
+
+    def _retried_failures(self, settings: SharedSettings, hooks: FailureHooks) -> tuple[FailureClass, ...]:
+        """Return the classes of failure after which a step is retried."""
+        has_old_masters = not self.budget.may_share  # they know only the default
+        if hooks.retries is not None or has_old_masters:
+            return RETRIED_DEFAULT
+        return settings.retried
 
     def _finish_step(
         self,
@@ -383,41 +360,7 @@ class Expander(Mutable, kw_only=False):
         self.budget.spend_step(planned, report, step.node)
         return planned
 
-    def _scope_of_step(self, use: CallSite, step: StepSource, verdict: ConditionResult) -> Scope:
-        """Return the file's parameters, extended by the step's own `with`."""
-        scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
-        origin = "with of the step" if use.is_root else f"with of a step of action {use.definition.name}"
-        return scope.with_entries(self.renderer.entries(step.with_, scope, use.definition.report, origin))
-
-    def _check_own_parameters(self, step: StepSource, scope: Scope, report: DocumentReport) -> None:
-        if step.with_ is not None:
-            check_names(scope, report, step.with_)
-            self._check_usage(report, step.with_, used_in(step.node.without("with"), self.renderer))
-
-    def _build(
-        self, step: StepSource, scope: Scope, use: CallSite, settings: SharedSettings
-    ) -> tuple[Build | None, Publication | None, SharedSettings]:
-        """Read the step's `build` or `publish`, if any, and return it with the settings that apply to the step.
-
-        The container of a build can reach the container engine that builds the image, so it must run nothing that a
-        pipeline chooses. Such a step therefore gets no failure scripts, user, tools, mounts or networks.
-        """
-        if step.build is None and step.publish is None:
-            return None, None, settings
-        report = use.definition.report
-        reader = BuildReader(report, self.renderer, scope)
-        build = None if step.build is None else replace(reader.read(step.build), pull=settings.pull)
-        publish = None if step.publish is None else reader.read_publication(step.publish)
-        hooks = use.reactions.over(self._reactions(step, scope, use))
-        if hooks.reentry or hooks.failed:
-            message = "a step with 'build' or 'publish' cannot run the scripts of 'reentry' or 'failed'"
-            report.error(step.node, "no-effect", message, "add a step with when: failure")
-        secrets = use.asking(SharedSettings(secrets=reader.secrets)).secrets
-        settings = settings.without_step_fields("user", "tools")
-        settings = replace(settings.with_variables(reader.env, secrets), mounts=(), networks=())
-        return build, publish, settings
-
-    def _context(
+    def _choose_container(
         self,
         use: CallSite,
         step: StepSource,
@@ -459,81 +402,40 @@ class Expander(Mutable, kw_only=False):
         self.images_missing.append(str(at.path))
         return surroundings.task.new_context(self.library.default_image, settings, language=SHELL)
 
-    def _script(self, step: StepSource, scope: Scope, use: CallSite) -> str | None:
-        node = step.node.get("run")
-        if node is None:
-            return None
-        lines = strings_field(use.definition.report, self.renderer.code(node, scope, use.definition.report), "run")
-        return with_newlines("\n".join(lines or ()))
-
-    def _words(self, step: StepSource, key: str, scope: Scope, use: CallSite) -> tuple[str, ...] | None:
-        """Render the step's `entrypoint` or `command` as a list of arguments. Return None if `key` is not set."""
-        node = step.node.get(key)
-        if node is None:
-            return None
-        entrypoint_words: list[str] = []  # what precedes `command` on the command line, for the injection check
-        if key == "command":
-            check_command(node, use.definition.report)
-            entrypoint = step.node.get("entrypoint")
-            if entrypoint is not None:
-                entrypoint_words = [one.text for one in walk_nodes(entrypoint) if isinstance(one, ScalarNode)]
-        rendered = self.renderer.code(node, scope, use.definition.report, are_words=True, after=entrypoint_words)
-        return command_line_field(use.definition.report, rendered, key)
-
-    def _settings_of(self, step: StepSource, scope: Scope, use: CallSite) -> SharedSettings:
-        report = use.definition.report
-        node = self.renderer.settings(step.settings, scope, report)
-        own = read_settings(node, report, SETTINGS_AT[KeyPlacement.STEP])
-        if step.dep is None and step.node.get("settings") is not None:
-            plugin = plugin_settings(step.node.get("settings"), report, self.renderer, scope)
-            own = own.with_variables(plugin.env, plugin.secrets)
-        return use.asking(own)
-
-    def _reactions(self, step: StepSource, scope: Scope, use: CallSite) -> FailureHooks:
-        report = use.definition.report
-        if step.on is None:
-            return FailureHooks()
-        self.renderer.refuse_free_text(step.on, scope, report)
-        return parse_failure_hooks(self.renderer.map(step.on, scope, report), report)
-
-    def _verdict(self, use: CallSite, step: StepSource) -> ConditionResult:
-        return decide_when(step.node.get("when"), use.scope, self.renderer, use.definition.report, may_be_list=True)
-
     # --- steps that call an action ---
 
-    def _dep(
+    def _expand_dep(
         self, use: CallSite, step: StepSource, surroundings: StepSurroundings
     ) -> tuple[PlanNode | None, PreviousContainer]:
+        """Return the action's steps as one node of the plan, and their exit. The node is None if loading fails."""
         assert step.dep is not None, "a step without a dep was expanded as one"
         report = use.definition.report
-        verdict = self._verdict(use, step)
+        verdict = step_keys.read_condition(self.renderer, use, step)
         for key, hint in _NOT_BESIDE_DEP.items():
             if step.node.get(key) is not None:
                 message = f"'{key}' has no effect on a step with 'dep'"
                 report.error(step.node.keys[key], "no-effect", message, hint)
         definition = self.library.definition_of(step.dep, report, use.chain, step.remote)
-        inner = self._use_of(use, step, surroundings, definition, verdict)
-        if definition is None or inner is None:
+        callee = self._call_site_of(use, step, surroundings, definition, verdict)
+        if definition is None or callee is None:
             return None, PreviousContainer(context=UNKNOWN)
-        node, exit_ = self._body(inner, surroundings.task)
-        return (
-            replace(
-                node,
-                name=_name_of(step, use.scope) or definition.name,
-                when=verdict.when or inner.when or node.when,
-                is_async=step.is_async or definition.is_async or node.is_async,
-                may_fail=step.may_fail or node.may_fail,
-            ),
-            exit_,
+        node, exit_ = self._inline_action(callee, surroundings.task)
+        node = replace(
+            node,
+            name=_name_of(step, use.scope) or definition.name,
+            when=verdict.when or callee.when or node.when,
+            is_async=step.is_async or definition.is_async or node.is_async,
+            may_fail=step.may_fail or node.may_fail,
         )
+        return node, exit_
 
-    def _body(self, use: CallSite, task: TaskBuilder) -> tuple[PlanNode, PreviousContainer]:
+    def _inline_action(self, use: CallSite, task: TaskBuilder) -> tuple[PlanNode, PreviousContainer]:
         """Expand a called action into plan steps.
 
         Return those steps and the container in which the caller's next step can continue.
         """
-        injected = self.renderer.scripts.injected
-        injected_before = len(injected)
+        injected = self.renderer.scripts.injected  # the callers' values that became code; expanding adds to it
+        count_before = len(injected)
         use = self.settled(use)
         definition = use.definition
         first_step = task.next_number
@@ -543,12 +445,11 @@ class Expander(Mutable, kw_only=False):
             self.actions_with_images.add(use.chain[-1])
             # The action never uses the caller's fallback image, so `given_by_caller` must not count that image.
             use = replace(use, images=replace(use.images, fallback=None))
-        # `given` describes what the caller has passed in that could expose the action's secrets, or is "" for nothing.
-        # `injected` lists the caller's values that became code. The entries added since the start are this action's.
-        newly_injected = injected[injected_before:]
-        code = f"shell syntax or an image in '{shortened(newly_injected[0].name, 40)}'" if newly_injected else ""
-        given = use.given_by_caller or code
-        self.action_uses.append(ActionUse(action=use.chain[-1], task=task.name, steps=steps, given=given))
+        # Record what the caller has passed in that could expose the action's secrets, or "" for nothing.
+        injected_here = injected[count_before:]
+        code = f"shell syntax or an image in '{shortened(injected_here[0].name, 40)}'" if injected_here else ""
+        exposure = use.given_by_caller or code
+        self.action_uses.append(ActionUse(action=use.chain[-1], task=task.name, steps=steps, given=exposure))
         exit_ = container_left_by({name: group.exit for name, group in groups.items()})
         blocks = {
             name: SequenceBlock(name=name, children=group.children, when=group.verdict.when or When.SUCCESS)
@@ -556,7 +457,7 @@ class Expander(Mutable, kw_only=False):
         }
         return body_of(definition, blocks), exit_
 
-    def _use_of(
+    def _call_site_of(
         self,
         use: CallSite,
         step: StepSource,
@@ -573,10 +474,12 @@ class Expander(Mutable, kw_only=False):
         assert step.dep is not None, "a step without a dep was expanded as one"
         name = step.dep.text
         binding = self.arguments(use, step, scope, f"with beside dep {name}")
-        beside = self._settings_of(step, scope, use)
+        beside = step_keys.read_own_settings(self.renderer, step, scope, use)
         self.storage_users.add(use, beside, surroundings.task)
-        image = surroundings.images.replacement or self._image(step.node.get("image"), scope, use)
-        reactions = self._reactions(step, scope, use)
+        image = surroundings.images.replacement
+        if not image:
+            image = step_keys.read_image(self.renderer, step.node.get("image"), scope, use)
+        hooks = step_keys.read_failure_hooks(self.renderer, step, scope, use)
         if definition is None:
             return None
         inner_scope = self.scope_of_callee(use, step, scope, definition, binding)
@@ -599,8 +502,8 @@ class Expander(Mutable, kw_only=False):
             chain=(*use.chain, step.dep.text),
             images=InheritedImages(replacement=image, fallback=surroundings.images.fallback),
             beside=use.beside.over(beside),
-            reactions=use.reactions.over(reactions),
-            entry=self._entry(step, surroundings.previous, report),
+            reactions=use.reactions.over(hooks),
+            entry=self._container_for_action(step, surroundings.previous, report),
             skip_reason=skip_reason,
             conditions=conditions,
             when=action_verdict.when,
@@ -618,7 +521,7 @@ class Expander(Mutable, kw_only=False):
         binding = self.renderer.entries(step.with_, scope, use.definition.report, origin, is_binding=True)
         # The step is in the submitted file (`chain` is empty), or in a repository's file that `call` added to the run.
         is_in_own_file = use.is_root and (use.is_file or not use.chain)
-        return self._from_caller(binding, step.with_) if is_in_own_file else binding
+        return self._mark_untrusted(binding, step.with_) if is_in_own_file else binding
 
     def scope_of_callee(
         self,
@@ -633,7 +536,7 @@ class Expander(Mutable, kw_only=False):
         report = use.definition.report
         name = step.dep.text
         if step.with_ is not None and definition.inputs is None:
-            self._check_usage(report, step.with_, self._used_by(name, definition), definition.name)
+            step_keys.check_unused_parameters(report, step.with_, self._used_by(name, definition), definition.name)
         given = validate_action_inputs(
             definition.inputs,
             Scope(binding, is_root=False, is_skipped=scope.is_skipped),
@@ -651,7 +554,9 @@ class Expander(Mutable, kw_only=False):
         inputs = definition.node.get("inputs")
         return self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
 
-    def _from_caller(self, binding: Mapping[str, ScopedParameter], with_: MapNode | None) -> dict[str, ScopedParameter]:
+    def _mark_untrusted(
+        self, binding: Mapping[str, ScopedParameter], with_: MapNode | None
+    ) -> dict[str, ScopedParameter]:
         """Mark the values that the root file passes to an action as untrusted.
 
         If the root file is a registered action that an admin has accepted, its values without templates stay trusted.
@@ -681,21 +586,7 @@ class Expander(Mutable, kw_only=False):
             if key not in MESSAGE_INPUTS and key in given.entries and given.entries[key].input_text:
                 self.renderer.refuse_input_text(item, scope, report, f"as '{shortened(key, 40)}' of {action}")
 
-    def _check_usage(self, report: DocumentReport, with_: MapNode, used: UsedParameters, action: str = "") -> None:
-        """Report the parameters in a step's `with` key that are never used.
-
-        If the step calls the action `action`, every unused parameter is reported. Otherwise only probable typos of a
-        used name are reported, because the step's command may read variables that the pipeline file never mentions.
-        """
-        for name, near in used.unused(with_.entries):  # `near` is a used name that resembles `name`, if there is one
-            if near is not None or action:
-                whose = f" in the action '{shortened(action, 40)}'" if action else " in the step"
-                # A "slip" is a probable mistake, which is an error in a newly submitted file. A "guard" is a key that
-                # restricts when something runs, such as `when` or `approve`. It has no such effect inside `with`.
-                is_slip = near or is_guard(report, name, with_.entries[name])
-                report_unused(with_.keys[name], name, near, report.slip if is_slip else report.warn, whose)
-
-    def _entry(
+    def _container_for_action(
         self, step: StepSource, previous: PreviousContainer | None, report: DocumentReport
     ) -> PreviousContainer | None:
         """Return the container in which the action that `step` calls can continue, taking `from` into account."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
-from string import printable
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.repository.events import Events
 from pistage.core.definition.repository.filters import CHARACTER_CLASS, NameFilter, pattern_nodes
+from pistage.core.definition.repository.pattern_samples import samples_of
 from pistage.core.paths.matrix_values import MATRIX_VALUE
 from pistage.core.paths.selection import expression_of
 from pistage.core.plans.git import GitEvent
@@ -24,18 +24,10 @@ _Rule = tuple[str, str, str]
 
 _NOT: Final = "!"
 _SEPARATORS: Final = re.compile(r"[,;\s]+")
-_RARE: Final = "\ue000"  # a character that no pattern contains, so that only a wildcard can match it
-#: The samples that `_samples_of` makes of a pattern: the text for each `*`, and the number of directories for `**`.
-_SAMPLE_SHAPES: Final = (
-    (_RARE, 1),  # short names, one directory deep
-    (_RARE * 20, 8),  # long names, deeply nested
-    ("", 0),  # each wildcard matches as little as it can
-    (_RARE, 0),  # short names, not nested
-)
 _HAS_VARIABLE: Final = "has a variable, which is not expanded"
 _WRITE_NAME: Final = "write the name itself"
 #: The rules for branch and tag names, which apply to every event.
-_OF_NAMES: Final[Sequence[_Rule]] = (
+_NAME_RULES: Final[Sequence[_Rule]] = (
     (r".*[,;].*", "is read as one name", "write a list: {parts}"),
     (r".*\$[\w{(].*", _HAS_VARIABLE, _WRITE_NAME),  # $NAME, ${NAME} or $(command)
     (
@@ -71,17 +63,17 @@ _RULES: Final[dict[str, Sequence[_Rule]]] = {
         # A version pattern, such as `v*.*.*` or `[0-9]*.[0-9]*.[0-9]*`.
         (r"(v?(?:(?:\[0-9\])?\*\.){2}(?:\[0-9\])?\*)", _TAG_EVENT, "write tag: '{1}'"),
         (r"(?:merge|pull)_requests?", "is read as the name of a branch", "write pull_request: true"),
-        *_OF_NAMES,
+        *_NAME_RULES,
     ),
     GitEvent.TAG: (
         (r"created|published|(?:pre)?released|tags", "is read as the name of a tag", "write tag: true"),
         (r"tags/(.+)", "is a ref, not a name", "write '{1}'"),
         (r"(main|master|develop)", "is matched against tags, never branches", "write push: {1}"),
-        *_OF_NAMES,
+        *_NAME_RULES,
     ),
     GitEvent.PULL_REQUEST_CLOSED: (
         (r"merged?", "is read as the name of the target branch", "write when: .git.pull_request.is_merged in a task"),
-        *_OF_NAMES,
+        *_NAME_RULES,
     ),
     GitEvent.PULL_REQUEST: (
         (r"closed?|merged?", _ACTIVITY, "write pull_request_closed: true"),
@@ -93,7 +85,7 @@ _RULES: Final[dict[str, Sequence[_Rule]]] = {
             "write pull_request: true, which runs it when a pull request is opened, for each new commit,"
             " and if an edit alters its plan",
         ),
-        *_OF_NAMES,
+        *_NAME_RULES,
     ),
     "paths": (
         (r".*[,;].*", "is read as one path", "write a list: {parts}; for a comma in a name, write [,]"),
@@ -108,6 +100,13 @@ _RULES: Final[dict[str, Sequence[_Rule]]] = {
 }
 
 
+class _Exclusion(NamedTuple):
+    """A pattern that starts with `!`."""
+
+    text: str  # with the `!`
+    expression: re.Pattern[str]  # matches the names that it excludes
+
+
 def check_events(report: DocumentReport, node: Node | None, events: Events | None) -> None:
     """Warn about branch, tag and path filters in `on` that would not match as intended.
 
@@ -115,12 +114,12 @@ def check_events(report: DocumentReport, node: Node | None, events: Events | Non
     """
     if events is None or not isinstance(node, MapNode):
         return
-    filters = {str(kind): one for kind, one in events.filters.items()} | {"paths": events.paths}
-    for key, one in filters.items():
+    filters = {str(kind): names for kind, names in events.filters.items()} | {"paths": events.paths}
+    for key, names in filters.items():
         value = node.get(key)
-        if one is not None and value is not None and one != NameFilter():  # the default filter needs no check
-            _check_patterns(report, value, one, key, f"on.{key}")
-            _check_exclusions(report, value, one, key)
+        if names is not None and value is not None and names != NameFilter():  # the default filter needs no check
+            _check_patterns(report, value, names, key, f"on.{key}")
+            _check_exclusions(report, value, names, key)
     for event, files in events.changed.items():
         written = node.entries["changed"]
         check_paths(report, written.get(event) if isinstance(written, MapNode) else written, files, "on.changed")
@@ -146,7 +145,7 @@ def check_paths(
 
 def _check_patterns(report: DocumentReport, node: Node, names: NameFilter, key: str, label: str) -> None:
     """Warn about each pattern that one of the rules `_RULES[key]` matches. Only the first such rule is reported."""
-    for item, pattern in _written(node, names):
+    for item, pattern in _patterns_with_nodes(node, names):
         text = MATRIX_VALUE.sub("NAME", pattern.removeprefix(_NOT))
         # Inside a character class, these characters are meant literally. Hide them, so that no rule reacts to them.
         plain = CHARACTER_CLASS.sub(lambda found: re.sub(r"[,;\s$()]", "_", found[0]), text)
@@ -161,82 +160,38 @@ def _check_patterns(report: DocumentReport, node: Node, names: NameFilter, key: 
 
 
 def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key: str) -> None:
-    """Warn about each pattern whose matches are all excluded by a later `!` pattern.
-
-    A list that starts with `!` implicitly starts with `**`.
-    """
-    later: list[tuple[str, re.Pattern[str]]] = []  # the exclusions after the current pattern; the loop goes backwards
-    matches_anything = False  # some pattern after the current one still has an effect
-    # Each pattern with its node. The implicit `**` has none.
-    patterns: list[tuple[ScalarNode | None, str]] = [*_written(node, names)]
-    if names.patterns[0].startswith(_NOT):
-        patterns.insert(0, (None, "**"))
-    for item, pattern in reversed(patterns):
+    """Warn about each pattern whose matches are all excluded by a later `!` pattern."""
+    is_path = key == "paths"
+    later_exclusions: list[_Exclusion] = []
+    includes_anything = False
+    for item, pattern in reversed(_patterns_with_nodes(node, names)):
         if pattern.startswith(_NOT):
-            later.append((pattern, expression_of(pattern.removeprefix(_NOT), is_whole=key != "paths")))
-            continue
-        if not _is_fully_excluded(pattern, later, is_path=key == "paths"):
-            matches_anything = True
-        elif item is not None:
+            expression = expression_of(pattern.removeprefix(_NOT), is_whole=not is_path)
+            later_exclusions.append(_Exclusion(pattern, expression))
+        elif _is_fully_excluded(pattern, later_exclusions, is_path=is_path):
             message = f"everything that '{shortened(pattern)}' in on.{key} matches is excluded by a later pattern"
             report.warn(item, NEVER_MATCHES, message, "the last match decides: put it after the '!', or narrow that")
-        elif not matches_anything:  # the implicit `**` is excluded, and no written pattern adds anything
-            report.warn(node, NEVER_MATCHES, f"on.{key} excludes everything", "exclude less, or add what should match")
+        else:
+            includes_anything = True
+    # A list that starts with `!` implicitly starts with `**`.
+    has_implicit_start = names.patterns[0].startswith(_NOT)
+    if has_implicit_start and _is_fully_excluded("**", later_exclusions, is_path=is_path) and not includes_anything:
+        report.warn(node, NEVER_MATCHES, f"on.{key} excludes everything", "exclude less, or add what should match")
 
 
-def _is_fully_excluded(pattern: str, exclusions: Sequence[tuple[str, re.Pattern[str]]], *, is_path: bool) -> bool:
-    """Return whether every sample of `pattern` is excluded. Each exclusion is a `!` pattern and its compiled form."""
+def _is_fully_excluded(pattern: str, exclusions: Sequence[_Exclusion], *, is_path: bool) -> bool:
+    """Return whether every sample of `pattern` is excluded, which suggests that every match is."""
     if not exclusions:
         return False
     # A path without `*` is taken for a directory if a later pattern excludes something below it, as in
     # [docs, '!docs/old']. Its samples are then files in that directory.
     is_plain_path = is_path and "*" not in pattern
-    is_directory = is_plain_path and any(text.startswith(f"{_NOT}{pattern}/") for text, _ in exclusions)
-    samples = _samples_of(f"{pattern}/**" if is_directory else pattern)
-    return all(any(rule.fullmatch(sample) for _, rule in exclusions) for sample in samples)
+    is_directory = is_plain_path and any(exclusion.text.startswith(f"{_NOT}{pattern}/") for exclusion in exclusions)
+    samples = samples_of(f"{pattern}/**" if is_directory else pattern)
+    return all(any(exclusion.expression.fullmatch(sample) for exclusion in exclusions) for sample in samples)
 
 
-def _samples_of(pattern: str) -> Iterator[str]:
-    """Yield a few example paths or ref names that match a glob pattern: short, long and deeply nested ones.
-
-    They are used to detect a pattern that has no effect: if later `!` patterns exclude every example, they are assumed
-    to exclude every match.
-    """
-    members = {one: _members_of(one) for one in dict.fromkeys(CHARACTER_CLASS.findall(pattern))}
-    for pick, (star, depth) in enumerate(_SAMPLE_SHAPES):
-        text = _with_members(pattern, members, pick)  # each sample uses another member of a character class
-        parts: list[str] = []
-        for part in text.split("/"):
-            parts += ["*"] * depth if part == "**" else [part]
-        if depth == 0 and text.endswith("**"):  # a final `**` matches at least one name
-            parts.append("*")
-        names = (part.replace("*", star).replace("?", _RARE) for part in parts)
-        yield "/".join(name or _RARE for name in names)  # a name cannot be empty
-
-
-def _members_of(character_class: str) -> list[str]:
-    """Return some characters that a class such as `[a-z]` matches, or a stand-in if none is found."""
-    rule = expression_of(character_class, is_whole=True)
-    return [char for char in printable + character_class if rule.fullmatch(char)] or [_RARE]
-
-
-def _with_members(pattern: str, members: dict[str, list[str]], pick: int) -> str:
-    """Replace each character class in a pattern, such as `[a-z]`, with one of its characters.
-
-    `pick` is the index of a sample. The samples are spread evenly over the class: for `[a-z]`, the first sample
-    gets "a", the last gets "z", and the others get letters in between.
-    """
-
-    def chosen(found: re.Match[str]) -> str:
-        characters = members[found[0]]
-        last_index = len(characters) - 1
-        last_pick = len(_SAMPLE_SHAPES) - 1
-        return characters[last_index * pick // last_pick]
-
-    return CHARACTER_CLASS.sub(chosen, pattern)
-
-
-def _written(node: Node, names: NameFilter) -> list[tuple[ScalarNode, str]]:
+def _patterns_with_nodes(node: Node, names: NameFilter) -> list[tuple[ScalarNode, str]]:
     """Pair each pattern's node, as the user wrote it, with its normalized text in `names`."""
     items = pattern_nodes(node)
     return [(item, one) for item, one in zip(items, names.patterns, strict=True) if isinstance(item, ScalarNode)]

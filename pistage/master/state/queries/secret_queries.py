@@ -6,8 +6,7 @@ row's `name` is a "storage key": NAME or NAME#NUMBER.
 A "given" secret was submitted along with a run. "Sealed" means encrypted with a data key. A data key is in turn
 "wrapped" (encrypted) by a cluster key, whose id is `wrapped_by`.
 
-The SQL constants stand below the functions that use them. `json_each(?)` turns a JSON list into rows, each with one
-item in its column `value`.
+`json_each(?)` turns a JSON list into rows, each with one item in its column `value`.
 """
 
 from __future__ import annotations
@@ -30,11 +29,39 @@ from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_GIVEN, SECRET_OF_REGIS
 from pistage.master.state.checksums import open_read_only
 from pistage.master.state.database import Snapshot, connect_reader
 
+# --- secrets and their rules, without the values ---
+
+#: Internal secrets, such as those of webhooks, have a colon in their name and are listed with the objects that they
+#: belong to. The exception is a login for pushing images, which is listed like an ordinary secret.
+_LISTED_SECRETS: Final = f"""
+SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret
+               WHERE name NOT LIKE '%:%' OR name LIKE '{PUSH_LOGIN}%')
+"""
+# A WHERE clause for all values of the secret ?2 in the project ?1. `IS_VALUE_OF` matches NAME and NAME#NUMBER.
+_WHERE_VALUES_OF_SECRET: Final = f"WHERE project = ?1 AND {IS_VALUE_OF.format('?2')} ORDER BY name"
+_RULE_OR_EMPTY: Final = "IIF(json_valid(rule), rule, '{}')"
+# Selects all values in the project ?1. Those for the environment ?2 come last, after those for the repository ?3.
+_VALUES_PREFERRED_LAST: Final = f"""
+{_LISTED_SECRETS} WHERE project = ?1
+ORDER BY ?2 IN (SELECT value FROM json_each({_RULE_OR_EMPTY}, '$.environments')),
+  ?3 IN (SELECT value FROM json_each({_RULE_OR_EMPTY}, '$.repositories')), name
+"""
+# `IDENTITY` is an environment's name and the log index of its creation, so it differs for a recreated environment.
+_ENVIRONMENTS: Final = f"""
+SELECT name, scope, {IDENTITY} AS identity, rule FROM environment
+WHERE project = ? AND name IN (SELECT value FROM json_each(?)) ORDER BY name, scope
+"""
+
 
 async def listed_secrets(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
     """Return a page of a project's secrets without their values, ordered by name."""
-    sql = f"{_SECRETS} WHERE project = ? AND name > ? ORDER BY name LIMIT ?"
+    sql = f"{_LISTED_SECRETS} WHERE project = ? AND name > ? ORDER BY name LIMIT ?"
     return await snapshot.rows(sql, (project, after, count))
+
+
+async def listed_secret(snapshot: Snapshot, project: str, name: str) -> Row | None:
+    """Return the named secret without its value, or None."""
+    return await snapshot.row(f"{_LISTED_SECRETS} WHERE project = ? AND name = ?", (project, name))
 
 
 async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | None:
@@ -43,24 +70,19 @@ async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | N
 
     Pistage's internal secrets are found too. Of several values, the first is described.
     """
-    return await snapshot.row(f"SELECT rule, owner, at FROM secret {_VALUES} LIMIT 1", (project, name))
+    return await snapshot.row(f"SELECT rule, owner, at FROM secret {_WHERE_VALUES_OF_SECRET} LIMIT 1", (project, name))
 
 
 def read_rules(db: sqlite3.Connection, project: str, name: str) -> list[SecretRule]:
     """Return the rule of each value of a secret. This blocks, so call it in a worker thread."""
-    rows = db.execute(f"SELECT rule FROM secret {_VALUES}", (project, name)).fetchall()
+    rows = db.execute(f"SELECT rule FROM secret {_WHERE_VALUES_OF_SECRET}", (project, name)).fetchall()
     return [codec.from_json_or_none(SecretRule, rule) or SecretRule() for (rule,) in rows]
 
 
 async def rules_of_values(snapshot: Snapshot, project: str, name: str) -> dict[str, SecretRule]:
     """Return the rule of each value of a secret by its storage key. An unreadable rule is returned as empty."""
-    rows = await snapshot.rows(f"{_SECRETS} {_VALUES}", (project, name))
+    rows = await snapshot.rows(f"{_LISTED_SECRETS} {_WHERE_VALUES_OF_SECRET}", (project, name))
     return {row["name"]: codec.from_json_or_none(SecretRule, row["rule"]) or SecretRule() for row in rows}
-
-
-async def listed_secret(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return the named secret without its value, or None."""
-    return await snapshot.row(f"{_SECRETS} WHERE project = ? AND name = ?", (project, name))
 
 
 async def rules(
@@ -70,8 +92,14 @@ async def rules(
 
     If a secret has several values, use the rule of the value for `environment`, or else of the value for `repository`.
     """
-    rows = await snapshot.rows(_RULES, (project, environment, repository))
-    return {name_of_value(row["name"]): row["rule"] for row in rows}
+    rows = await snapshot.rows(_VALUES_PREFERRED_LAST, (project, environment, repository))
+    return {name_of_value(row["name"]): row["rule"] for row in rows}  # the last row of each secret remains
+
+
+async def set_after(snapshot: Snapshot, project: str, names: Iterable[str], at: int) -> set[str]:
+    """Return those of the secrets `names` that were set after the time `at`."""
+    sql = "SELECT name FROM secret WHERE project = ? AND name IN (SELECT value FROM json_each(?)) AND at > ?"
+    return {name for (name,) in await snapshot.rows(sql, (project, json.dumps(list(names)), at))}
 
 
 async def is_strict(snapshot: Snapshot, project: str) -> bool:
@@ -82,6 +110,56 @@ async def is_strict(snapshot: Snapshot, project: str) -> bool:
 async def environments(snapshot: Snapshot, project: str, names: Iterable[str]) -> list[Row]:
     """Return the name, scope, identity and rule of each environment with one of the `names`, to bind a secret to it."""
     return await snapshot.rows(_ENVIRONMENTS, (project, json.dumps(list(names))))
+
+
+# --- encrypted values ---
+
+_SEALED: Final = """
+SELECT name, version, data_key, rule, sealed FROM secret
+WHERE project = ? AND name IN (SELECT value FROM json_each(?))
+"""
+# ?1 is the project, ?2 the secrets' names as JSON, ?3 the run's id, and ?4 the task's position. `values_for_task` joins
+# each name (`asked.value`) to one row of `secret`: that for the task's environment, else that for its repository, else
+# the secret's first row.
+_SEALED_FOR_TASK: Final = f"""
+SELECT asked.value, name, version, data_key, rule, sealed FROM {values_for_task("?1", "?2", "?3", "?4")}
+"""
+# The parameters are the id of the data key to leave out, the ids of the lost cluster keys as JSON, and the limit.
+_SEALED_WITH_OTHER_KEYS: Final = """
+SELECT project, name, version, data_key, sealed FROM secret
+WHERE data_key IN (SELECT id FROM data_key WHERE id <> ? AND wrapped_by NOT IN (SELECT value FROM json_each(?)))
+ORDER BY project, name LIMIT ?
+"""
+
+
+async def sealed(snapshot: Snapshot, project: str, names: Iterable[str], task: Row | None = None) -> dict[str, Row]:
+    """Return the named secrets that exist, with their encrypted values, keyed by name.
+
+    With a `task`, each secret has its value for that task's environment or repository. Otherwise `names` are storage
+    keys.
+    """
+    if task is not None:
+        # The column `value` is not the secret's value. It is the requested name, and `name` is the storage key.
+        asked = (project, json.dumps(list(names)), task["run_id"], task["position"])
+        return {row["value"]: row for row in await snapshot.rows(_SEALED_FOR_TASK, asked)}
+    return {row["name"]: row for row in await snapshot.rows(_SEALED, (project, json.dumps(list(names))))}
+
+
+async def secrets_to_reencrypt(snapshot: Snapshot, key_id: str, lost: Sequence[str], count: int) -> list[Row]:
+    """Return up to `count` secrets that are encrypted with a data key other than `key_id`.
+
+    Secrets that need one of the `lost` cluster keys are skipped.
+    """
+    return await snapshot.rows(_SEALED_WITH_OTHER_KEYS, (key_id, json.dumps(lost), count))
+
+
+# --- registry logins ---
+
+# A registry login is a secret named `SECRET_OF_REGISTRY` + host. `substr` removes that prefix.
+_REGISTRIES: Final = f"""
+SELECT * FROM (SELECT project, substr(name, {len(SECRET_OF_REGISTRY) + 1}) AS name, owner, at, rule FROM secret
+               WHERE name LIKE '{SECRET_OF_REGISTRY}%')
+"""
 
 
 async def registries(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
@@ -95,31 +173,9 @@ async def registry(snapshot: Snapshot, project: str, name: str) -> Row | None:
     return await snapshot.row(f"{_REGISTRIES} WHERE project = ? AND name = ?", (project, name))
 
 
-#: Internal secrets, such as those of webhooks, have a colon in their name and are listed with the objects that they
-#: belong to. The exception is a login for pushing images, which is listed like an ordinary secret.
-_SECRETS: Final = f"""
-SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret
-               WHERE name NOT LIKE '%:%' OR name LIKE '{PUSH_LOGIN}%')
-"""
-# A WHERE clause for all values of the secret ?2 in the project ?1. `IS_VALUE_OF` matches NAME and NAME#NUMBER.
-_VALUES: Final = f"WHERE project = ?1 AND {IS_VALUE_OF.format('?2')} ORDER BY name"
-# Selects all values of a project's secrets. The function `rules` keeps the last row of each secret, so the preferred
-# value sorts last. The three parameters are, in order:
-# 1. The project.
-# 2. An environment. The first sort key is 1 if the value's rule lists it, and otherwise 0.
-# 3. A repository. The second sort key does the same for it.
-# `IIF` treats an unreadable rule as empty.
-_RULES: Final = f"""
-{_SECRETS} WHERE project = ?
-ORDER BY ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.environments')),
-  ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.repositories')), name
-"""
+# --- encryption keys ---
 
-# A registry login is a secret named `SECRET_OF_REGISTRY` + host. `substr` removes that prefix.
-_REGISTRIES: Final = f"""
-SELECT * FROM (SELECT project, substr(name, {len(SECRET_OF_REGISTRY) + 1}) AS name, owner, at, rule FROM secret
-               WHERE name LIKE '{SECRET_OF_REGISTRY}%')
-"""
+_DATA_KEYS: Final = "SELECT id, wrapped, wrapped_by FROM data_key"
 
 
 async def cluster_keys(snapshot: Snapshot) -> list[str]:
@@ -156,30 +212,7 @@ def data_keys_in(state: Path) -> list[tuple[str, str, str]]:
         return db.execute(f"{_DATA_KEYS} ORDER BY id").fetchall()
 
 
-async def sealed(snapshot: Snapshot, project: str, names: Iterable[str], task: Row | None = None) -> dict[str, Row]:
-    """Return the named secrets that exist, with their encrypted values, keyed by name.
-
-    With a `task`, each secret has its value for that task's environment or repository. Otherwise `names` are storage
-    keys.
-    """
-    if task is not None:
-        # The column `value` is not the secret's value. It is the requested name, and `name` is the storage key.
-        asked = (project, json.dumps(list(names)), task["run_id"], task["position"])
-        return {row["value"]: row for row in await snapshot.rows(_SEALED_FOR_TASK, asked)}
-    return {row["name"]: row for row in await snapshot.rows(_SEALED, (project, json.dumps(list(names))))}
-
-
-async def secrets_to_reencrypt(snapshot: Snapshot, key_id: str, lost: Sequence[str], count: int) -> list[Row]:
-    """Return up to `count` secrets that are encrypted with a data key other than `key_id`.
-
-    Secrets that need one of the `lost` cluster keys are skipped.
-    """
-    return await snapshot.rows(_SEALED_BY_OTHERS, (key_id, json.dumps(lost), count))
-
-
-async def set_after(snapshot: Snapshot, project: str, names: Iterable[str], at: int) -> set[str]:
-    """Return those of the secrets `names` that were set after the time `at`."""
-    return {name for (name,) in await snapshot.rows(_SET_AFTER, (project, json.dumps(list(names)), at))}
+# --- secrets that were submitted along with a run ---
 
 
 async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
@@ -187,7 +220,8 @@ async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
 
     Each item is a pair of the project and the secret's name.
     """
-    return [(project, name) for project, name in await snapshot.rows(_GIVEN_UNTIL, (at,))]
+    sql = f"SELECT project, name FROM secret WHERE name GLOB '{SECRET_GIVEN}*' AND at <= ? ORDER BY project, name"
+    return [(project, name) for project, name in await snapshot.rows(sql, (at,))]
 
 
 def sources_with_given_secrets(state: Path) -> Generator[str, None, None]:
@@ -204,6 +238,9 @@ def sources_with_given_secrets(state: Path) -> Generator[str, None, None]:
         for table, column in [("definition", "secret_inputs"), *source_columns]:
             for (text,) in db.execute(f"SELECT {column} FROM {table} WHERE instr({column}, ?)", (SECRET_GIVEN,)):
                 yield text
+
+
+# --- passwords in stored pipeline files ---
 
 
 async def redacted_before(snapshot: Snapshot) -> str:
@@ -241,32 +278,3 @@ def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int, first_r
         f" WHERE {recent} rowid > :after AND instr(lower({column}), :sign) ORDER BY rowid"
     )
     return db.execute(sql, {"first_run": first_run, "after": after, "sign": marker})
-
-
-# `IDENTITY` is an environment's name and the log index of its creation, so it differs for a recreated environment.
-_ENVIRONMENTS: Final = f"""
-SELECT name, scope, {IDENTITY} AS identity, rule FROM environment
-WHERE project = ? AND name IN (SELECT value FROM json_each(?)) ORDER BY name, scope
-"""
-_DATA_KEYS: Final = "SELECT id, wrapped, wrapped_by FROM data_key"
-_SEALED: Final = """
-SELECT name, version, data_key, rule, sealed FROM secret
-WHERE project = ? AND name IN (SELECT value FROM json_each(?))
-"""
-# ?1 is the project, ?2 the secrets' names as JSON, ?3 the run's id, and ?4 the task's position. `values_for_task` joins
-# each name (`asked.value`) to one row of `secret`: that for the task's environment, else that for its repository, else
-# the secret's first row.
-_SEALED_FOR_TASK: Final = f"""
-SELECT asked.value, name, version, data_key, rule, sealed FROM {values_for_task("?1", "?2", "?3", "?4")}
-"""
-# The parameters are the id of the data key to leave out, the ids of the lost cluster keys as JSON, and the limit.
-_SEALED_BY_OTHERS: Final = """
-SELECT project, name, version, data_key, sealed FROM secret
-WHERE data_key IN (SELECT id FROM data_key WHERE id <> ? AND wrapped_by NOT IN (SELECT value FROM json_each(?)))
-ORDER BY project, name LIMIT ?
-"""
-# In both queries, `at` is when the secret was last set or submitted.
-_GIVEN_UNTIL: Final = (
-    f"SELECT project, name FROM secret WHERE name GLOB '{SECRET_GIVEN}*' AND at <= ? ORDER BY project, name"
-)
-_SET_AFTER: Final = "SELECT name FROM secret WHERE project = ? AND name IN (SELECT value FROM json_each(?)) AND at > ?"

@@ -7,27 +7,18 @@ A layer is stored under the digest of its tar, computed locally, so one image ca
 does not get a cached layer just by referring to it. The image's registry must have sent the whole layer before, and
 must confirm that it would send it for the current credentials. Otherwise the layer is downloaded again.
 
-Terms used here:
+An attempt, whose id is called `holder`, *holds* the images that must not be evicted. A held image is *given* to the
+attempt once the attempt is also authorized to use it.
 
-- A "holder" is the id of an attempt. An image that the attempt "holds" is protected from eviction.
-- An image is "given" to an attempt if the attempt holds the image and is also authorized to use it.
-- A "grant" is the record, kept only in memory, that certain credentials have pulled an image.
-- A "packed" image comes from an image archive in the agent's settings, or was built on this agent.
-- A "pinned" reference names an image by its digest, such as `alpine@sha256:…`. A packed image is pinned by its id.
-- An image has two digests. `contents.id` is that of its configuration. `configuration.digest`, despite its name, is
-  that of the manifest to which the image's name resolved, and is the one in a pinned reference.
-- The "gateway" is the agent's HTTP server that acts as a registry for the container engine of a task with `build` or
-  `docker`. `ImageFiles` caches the manifests and compressed layers that it serves.
-
-`ensure` is the main entry point. Four other methods look for a local image. `is_there` also gives it to an attempt,
-whereas `has`, `id_of` and `find_local` change nothing. `has` ignores images that were pulled with credentials.
+A *pinned* reference names an image by the digest of its manifest, as in `alpine@sha256:…`. That digest is in
+`contents.configuration.digest`, whereas `contents.id` is the digest of the configuration. An image from an archive, or
+one that was built here, is pinned by that id.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
-import hashlib
 import logging
 import os
 import time
@@ -35,7 +26,7 @@ from collections.abc import Callable, Collection, Container, Hashable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from pistage.agent.capacity import architecture
@@ -65,6 +56,7 @@ from pistage.agent.runtimes.oci.images.directory import (
     overlay_layer_keys,
 )
 from pistage.agent.runtimes.oci.images.gateway_images import ArchivedImages
+from pistage.agent.runtimes.oci.images.pull_grants import PullGrants
 from pistage.agent.runtimes.oci.images.unpacker import UnpackOrder
 from pistage.agent.runtimes.oci.images.unpacking import LayerSource, unpack_layer
 from pistage.agent.runtimes.oci.privileges import Privileges
@@ -87,7 +79,6 @@ _RATIO_MAX = 50
 _ALLOWANCE_BYTES = 256 * limits.MIB
 #: Concurrent layer downloads per pull. Pulls share no limit, so that a slow registry does not delay other pulls.
 _LAYERS_AT_ONCE: Final = 4
-_GRANTS_MAX: Final = 4096  # beyond this, the oldest is dropped and its credentials are checked again
 _TIDY_EVERY_S: Final = 600.0
 _REMOVALS_AT_ONCE: Final = 100
 _ANONYMOUS: Final = None  # in place of registry credentials
@@ -107,6 +98,13 @@ class StoredImage(Frozen):
     configuration: ImageConfiguration
     directory: Path
     layers: tuple[str, ...]
+
+
+class _PackedImage(NamedTuple):
+    """An image that needs no registry, because it is in an image archive or was built on this agent."""
+
+    contents: ImageContents
+    source: LayerSource  # of its layers
 
 
 class ImageStore:
@@ -130,14 +128,14 @@ class ImageStore:
         self._directory = ImageDirectory(self._root, settings.data_dir.absolute() / "image_holds")
         self._platform = ImagePlatform(architecture=architecture())
         self._archives = ImageArchives(settings.image_archives, self._platform)
+        # The manifests and compressed layers that the gateway serves to the engines of tasks with `build` or `docker`.
         self._files = ImageFiles(settings, lambda: self._platform)
         has_engines = settings.allow_build or settings.allow_docker
         self._registries = RegistryClient(settings.registry_mirrors, files=self._files if has_engines else None)
         # One lock for each image that is being pulled, and one for each layer and source that it is fetched from.
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
         self._pulls: WeakValueDictionary[ImageReference, PullProgress] = WeakValueDictionary()
-        # Which credentials have pulled which image, as hashes from `_grant_of`. The dict is a set in order of age.
-        self._grants: dict[bytes, None] = {}
+        self._grants = PullGrants()
         self._has_changed = asyncio.Event()
         self._known_digests = KnownDigests()
         self.tags = TagResolver(self, settings.pull)  # pins tags by the pull policy, through `find_local` and `look_up`
@@ -161,30 +159,14 @@ class ImageStore:
         """Close the registry connections. Images that attempts are using stay protected from eviction."""
         await self._registries.close()
 
+    # --- getting an image for an attempt ---
+
     def of(self, holder: str) -> HeldImages:
         """Return the object through which the attempt with the id `holder` gets images from this store."""
         return HeldImages(self, holder)
 
     def progress_of(self, reference: ImageReference) -> PullProgress:
         return self._pulls.setdefault(reference, PullProgress())
-
-    def release(self, holder: str) -> None:
-        """Allow eviction of the images that the attempt `holder` was using.
-
-        Call this only once none of the attempt's containers has them mounted.
-        """
-        try:
-            self._directory.release(holder)
-        except OSError as error:
-            log.warning("attempt=%s could not release its images: %s", holder, error)
-
-    def sweep(self, holders: Collection[str]) -> None:
-        """Release the images of attempts that no longer exist, so that those images can be evicted.
-
-        `holders` contains the ids of the remaining attempts, whose images stay protected.
-        """
-        for holder in set(self._directory.holders()).difference(holders):
-            self.release(holder)
 
     async def ensure(
         self, holder: str, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None
@@ -197,12 +179,12 @@ class ImageStore:
         reference = parse_reference(name)
         try:
             async with asyncio.timeout(self._settings.pull_timeout) as deadline:
-                if (image := await self._without_registry(holder, reference)) is None:
+                if (image := await self._get_without_registry(holder, reference)) is None:
                     if not auth and find_login is not None:  # look for credentials only if a registry is needed
                         auth = await find_login()
                     login = auth if auth and auth.username else None  # without a user name, the pull is anonymous
                     async with self._lock_of(reference):
-                        image = await self._pulled(holder, reference, login)
+                        image = await self._reuse_or_pull(holder, reference, login)
                 await self._move_tag(reference)
                 return image
         except RegistryError as error:
@@ -217,54 +199,64 @@ class ImageStore:
             is_shortage = error.errno in SHORTAGE_ERRNOS or isinstance(error, ChildProcessError | TimeoutError)
             raise failed_pull(name, why, auth, is_shortage=is_shortage) from None
 
-    async def find_local(self, name: str) -> str:
-        """Return a pinned reference to the local copy of an image, or "" if there is none.
+    async def is_there(self, holder: str, name: str) -> bool:
+        """Return whether the image `name` can be used without contacting a registry.
 
-        Images in archives count as local. Access to private images is checked later, by `ensure`.
+        As a side effect, such an image is protected from eviction for the attempt with the id `holder`. Raise
+        `RegistryError` if an image archive is unreadable.
         """
-        try:
-            reference = parse_reference(name)
-            if (packed := await self._find_packed(reference)) is not None:
-                contents, _source = packed
-                return name if reference.digest else contents.id
-            record = self._record_of(reference)
-            if record is None or self._assembled(record.contents) is None:
-                return ""
-        except (RegistryError, OSError) as error:
-            raise failed_pull(name, str(error), _ANONYMOUS) from None
-        return with_digest(name, record.contents.configuration.digest)
+        return await self._get_without_registry(holder, parse_reference(name)) is not None
 
-    async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
-        """Resolve a tag in its registry and return a pinned reference. An image in an archive takes precedence.
+    async def _get_without_registry(self, holder: str, reference: ImageReference) -> StoredImage | None:
+        """Return an image that is available without contacting a registry, or None.
 
-        `local` is the result of `find_local` for the same name. `on_answer` is called as soon as the registry reports a
-        digest other than that of `local`. The caller then stops applying its timeout for the lookup.
+        There are three such cases: the attempt with the id `holder` already uses the image, a local image archive
+        contains the image, or the image is cached from a pull without credentials.
         """
-        if local and await self._find_packed(parse_reference(name)) is not None:
-            return local
-        reference = parse_reference(name)
-        digest = await self._registries.fetch_digest(reference, auth, digest_in(local), on_answer)
-        self._known_digests.put(str(reference), digest)
-        return with_digest(name, digest)
+        in_use = self._directory.given_to(holder).get(str(reference))
+        image = None if in_use is None else self._mountable_image(in_use)
+        if image is not None:
+            return image
+        packed = await self._find_packed(reference)
+        if packed is not None:
+            # An image archive is trusted, so its image gets cached layers without the checks in `_fetch_layer`.
+            if _is_image_archive(packed.source) and (
+                cached := await self._authorize(holder, reference, packed.contents)
+            ):
+                return cached
+            return await self._fetch_image(holder, reference, packed.contents, packed.source)
+        record = self._record_of(reference)
+        if record and record.is_public:
+            return await self._authorize(holder, reference, record.contents)
+        return None
 
-    async def _find_packed(self, reference: ImageReference) -> tuple[ImageContents, LayerSource] | None:
-        """Return an image that is in an image archive or was built on this agent, and the source of its layers."""
-        if digest := built_digest(str(reference)):
-            blobs = self._files.built_by(built_owner(str(reference)))
-            contents = await blobs.find_image(digest)
-            return None if contents is None else (contents, blobs)
-        return await self._archives.find(reference)
+    async def _reuse_or_pull(self, holder: str, reference: ImageReference, auth: RegistryAuth | None) -> StoredImage:
+        """Return the cached image if it is public or `auth` has pulled it before. Otherwise pull it."""
+        record = self._record_of(reference)
+        if record and (record.is_public or self._grants.has(reference, record.contents, auth)):
+            image = await self._authorize(holder, reference, record.contents)
+            if image is not None:
+                return image
+        log.info("image=%s pull", reference)
+        self.progress_of(reference).begin()  # covers the wait for the manifest; `_fetch_image` resets it for the layers
+        contents, repository = await self._registries.contents(reference, self._platform, auth)
+        image = await self._fetch_image(holder, reference, contents, repository)
+        async with self._directory.locked():
+            self._directory.put_image(reference, NameRecord(contents=contents, is_public=auth is None))
+        self._grants.add(reference, contents, auth)
+        return image
 
-    def _record_of(self, reference: ImageReference) -> NameRecord | None:
-        """Return the stored metadata of a pulled image, or None if the store does not have the image.
+    async def _authorize(self, holder: str, reference: ImageReference, contents: ImageContents) -> StoredImage | None:
+        """Record that the attempt `holder` may use an image, and return the image.
 
-        A reference with a digest also finds an image that was pulled by tag, if that image has the same digest.
+        Return None if one of its layers is missing.
+
+        The caller must already have checked that the attempt is authorized to use the image.
         """
-        record = self._directory.image(reference)
-        if record is not None or not reference.digest:
-            return record
-        record = self._directory.image(_tag_of(reference))
-        return record if record is not None and record.contents.configuration.digest == reference.digest else None
+        async with self._directory.locked():
+            if (image := self._mountable_image(contents)) is not None:
+                self._directory.hold(holder, str(reference), contents, is_given=True)
+            return image
 
     async def _move_tag(self, reference: ImageReference) -> None:
         """Update the local record of a tag, after the tag's image was pulled by digest.
@@ -272,7 +264,7 @@ class ImageStore:
         `reference` names the pulled image. The record is updated only if the latest registry lookup of the tag returned
         the same digest.
         """
-        tag = _tag_of(reference)
+        tag = _without_digest(reference)
         if not reference.digest or self._known_digests.get(str(tag)) != reference.digest:
             return
         old = self._directory.image(tag)
@@ -283,25 +275,7 @@ class ImageStore:
                     self._directory.put_image(replace(reference, digest=old.contents.configuration.digest), old)
                 self._directory.put_image(tag, new)
 
-    async def reserve(self, holder: str, names: Collection[str]) -> None:
-        """Protect the layers of the images `names` from eviction, on behalf of the attempt `holder`.
-
-        The protection applies to every agent that shares the image directory. It does not authorize the attempt to use
-        the images.
-        """
-        for name in names:
-            with suppress(ExecutionError, OSError):  # errors are reported later by `ensure`
-                if (contents := await self._contents_of(name)) is not None:
-                    async with self._directory.locked():
-                        self._directory.hold(holder, name, contents, is_given=False)
-
-    async def is_there(self, holder: str, name: str) -> bool:
-        """Return whether the image `name` can be used without contacting a registry.
-
-        As a side effect, such an image is protected from eviction for the attempt with the id `holder`. Raise
-        `RegistryError` if an image archive is unreadable.
-        """
-        return await self._without_registry(holder, parse_reference(name)) is not None
+    # --- looking at local images, without changing anything ---
 
     async def has(self, name: str) -> bool:
         """Return whether an image is available locally, either in an image archive or from an earlier anonymous pull.
@@ -310,7 +284,7 @@ class ImageStore:
         """
         reference = parse_reference(name)
         record = self._directory.image(reference)
-        is_stored = record is not None and record.is_public and self._assembled(record.contents) is not None
+        is_stored = record is not None and record.is_public and self._mountable_image(record.contents) is not None
         return await self._find_packed(reference) is not None or is_stored
 
     async def id_of(self, name: str) -> str | None:
@@ -329,13 +303,185 @@ class ImageStore:
         except (RegistryError, OSError) as error:
             raise failed_pull(name, str(error), _ANONYMOUS) from None
         if packed is not None:
-            contents, _source = packed
-            return contents
+            return packed.contents
         return None if record is None else record.contents
+
+    async def _find_packed(self, reference: ImageReference) -> _PackedImage | None:
+        if digest := built_digest(str(reference)):
+            blobs = self._files.built_by(built_owner(str(reference)))
+            contents = await blobs.find_image(digest)
+            return None if contents is None else _PackedImage(contents, blobs)
+        archived = await self._archives.find(reference)
+        return None if archived is None else _PackedImage(*archived)
+
+    def _record_of(self, reference: ImageReference) -> NameRecord | None:
+        """Return the stored metadata of a pulled image, or None if the store does not have the image.
+
+        A reference with a digest also finds an image that was pulled by tag, if that image has the same digest.
+        """
+        record = self._directory.image(reference)
+        if record is not None or not reference.digest:
+            return record
+        record = self._directory.image(_without_digest(reference))
+        return record if record is not None and record.contents.configuration.digest == reference.digest else None
+
+    def _mountable_image(self, contents: ImageContents) -> StoredImage | None:
+        """Return the image, ready to mount, or None if a layer is missing or the number of layers is not allowed."""
+        records = {layer: self._directory.layer(layer) for layer in contents.layers}
+        if not 0 < len(contents.layers) <= LAYERS_MAX or None in records.values():
+            return None
+        # An opaque layer hides all layers below it.
+        opaque = [key_of(layer) for layer, record in records.items() if record and record.hides_all]
+        layers = overlay_layer_keys(contents.layers, opaque)
+        directory = self._directory.layers
+        return StoredImage(id=contents.id, configuration=contents.configuration, directory=directory, layers=layers)
+
+    # --- resolving tags, as an `ImageSource` ---
+
+    async def find_local(self, name: str) -> str:
+        """Return a pinned reference to the local copy of an image, or "" if there is none.
+
+        Images in archives count as local. Access to private images is checked later, by `ensure`.
+        """
+        try:
+            reference = parse_reference(name)
+            if (packed := await self._find_packed(reference)) is not None:
+                return name if reference.digest else packed.contents.id
+            record = self._record_of(reference)
+            if record is None or self._mountable_image(record.contents) is None:
+                return ""
+        except (RegistryError, OSError) as error:
+            raise failed_pull(name, str(error), _ANONYMOUS) from None
+        return with_digest(name, record.contents.configuration.digest)
+
+    async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
+        """Resolve a tag in its registry and return a pinned reference. An image in an archive takes precedence.
+
+        `local` is the result of `find_local` for the same name. `on_answer` is called as soon as the registry reports a
+        digest other than that of `local`. The caller then stops applying its timeout for the lookup.
+        """
+        if local and await self._find_packed(parse_reference(name)) is not None:
+            return local
+        reference = parse_reference(name)
+        digest = await self._registries.fetch_digest(reference, auth, digest_in(local), on_answer)
+        self._known_digests.put(str(reference), digest)
+        return with_digest(name, digest)
 
     async def ask_registry(self, name: str) -> None:
         """Raise `RegistryError` unless the registry offers the image anonymously. No layer is downloaded."""
         await self._registries.contents(parse_reference(name), self._platform, _ANONYMOUS)
+
+    # --- downloading layers ---
+
+    async def _fetch_image(
+        self, holder: str, reference: ImageReference, contents: ImageContents, source: LayerSource
+    ) -> StoredImage:
+        """Download and unpack an image's layers from `source`, and return the image, ready to mount.
+
+        `holder` is the id of the attempt that needs the image. A cached layer is reused if `source`, a registry or an
+        archive, confirms that the attempt may access that layer. The largest downloads start first, because they take
+        longest.
+        """
+        if not 0 < len(contents.layers) <= LAYERS_MAX:
+            raise RegistryError(f"it has {len(contents.layers)} layers; an image may have 1 to {LAYERS_MAX}")
+        distinct_layers = {layer.diff_id: layer for layer in contents.layers}.values()
+        layers = sorted(distinct_layers, key=lambda layer: -layer.size)
+        left_bytes = self._settings.images_max
+        download_slots = asyncio.Semaphore(_LAYERS_AT_ONCE)
+        too_large = RegistryError("it is larger than the agent's images_max")
+        if sum(layer.size for layer in layers) > left_bytes:
+            raise too_large
+        progress = self.progress_of(reference)
+        is_packed = _is_image_archive(source) or bool(built_digest(str(reference)))
+        progress.begin(is_from_registry=not is_packed)
+        progress.sizes.update({layer.diff_id: layer.size for layer in layers})
+
+        async def fetch(layer: ImageLayer) -> None:
+            nonlocal left_bytes
+            async with download_slots, self._lock_of((source.origin, layer)):
+                disk_bytes = await self._fetch_layer(source, layer, left_bytes, progress)
+            left_bytes -= disk_bytes
+            if left_bytes < 0:
+                raise too_large
+
+        async with self._directory.locked():
+            self._directory.hold(holder, str(reference), contents, is_given=False)
+        try:
+            await run_concurrently(*map(fetch, layers))
+        finally:
+            self._has_changed.set()
+        if (image := await self._authorize(holder, reference, contents)) is None:
+            raise RegistryError("a layer was removed while it was pulled")
+        return image
+
+    async def _fetch_layer(
+        self, source: LayerSource, layer: ImageLayer, disk_bytes_max: int, progress: PullProgress
+    ) -> int:
+        """Ensure that an image layer is unpacked in the store, and return the layer's size on disk.
+
+        The layer is downloaded from `source`, unless a cached copy may be reused. Reuse requires `source` to confirm
+        that the caller could download the layer. If `source` is a registry, that registry must also have sent the same
+        layer before.
+        """
+        known = self._directory.layer(layer)
+        sender = f"{source.origin} {layer.digest}"  # how a layer's record notes who has sent it
+        if known is not None:
+            is_from_source = _is_image_archive(source) or sender in known.sources
+            if is_from_source and await source.offers(layer):
+                progress.sizes.pop(layer.diff_id, None)  # it is not downloaded, so the progress does not count it
+                return known.disk_bytes
+        async with self._directory.workplace() as files:  # a temporary directory to unpack into
+            order = UnpackOrder(
+                directory=os.fspath(files),
+                digest=layer.digest,
+                diff_id=layer.diff_id,
+                opaque_attribute=f"{'user' if self.privileges.is_rootless else 'trusted'}.overlay.opaque",
+                content_bytes_max=_ALLOWANCE_BYTES + _RATIO_MAX * layer.size,
+                disk_bytes_max=disk_bytes_max,
+                entries_max=LAYER_ENTRIES_MAX,
+            )
+            outcome = await unpack_layer(source, layer, order, self.privileges.prefix, progress)
+            record = LayerRecord(
+                diff_id=layer.diff_id, disk_bytes=outcome.disk_bytes, hides_all=outcome.hides_all, sources=(sender,)
+            )
+            async with self._directory.locked():
+                self._directory.put_layer(layer, files, record)
+        return outcome.disk_bytes
+
+    def _lock_of(self, key: Hashable) -> asyncio.Lock:
+        return self._locks.setdefault(key, asyncio.Lock())
+
+    # --- holding and evicting ---
+
+    async def reserve(self, holder: str, names: Collection[str]) -> None:
+        """Protect the layers of the images `names` from eviction, on behalf of the attempt `holder`.
+
+        The protection applies to every agent that shares the image directory. It does not authorize the attempt to use
+        the images.
+        """
+        for name in names:
+            with suppress(ExecutionError, OSError):  # errors are reported later by `ensure`
+                if (contents := await self._contents_of(name)) is not None:
+                    async with self._directory.locked():
+                        self._directory.hold(holder, name, contents, is_given=False)
+
+    def release(self, holder: str) -> None:
+        """Allow eviction of the images that the attempt `holder` was using.
+
+        Call this only once none of the attempt's containers has them mounted.
+        """
+        try:
+            self._directory.release(holder)
+        except OSError as error:
+            log.warning("attempt=%s could not release its images: %s", holder, error)
+
+    def sweep(self, holders: Collection[str]) -> None:
+        """Release the images of attempts that no longer exist, so that those images can be evicted.
+
+        `holders` contains the ids of the remaining attempts, whose images stay protected.
+        """
+        for holder in set(self._directory.holders()).difference(holders):
+            self.release(holder)
 
     async def tidy(self, *, bytes_max: int | None = None, now: float | None = None) -> None:
         """Free disk space in the image cache, so that the cache takes at most `bytes_max` bytes.
@@ -400,154 +546,6 @@ class ImageStore:
             await self.tidy()
             await wait_at_most(self._has_changed, _TIDY_EVERY_S)
 
-    async def _without_registry(self, holder: str, reference: ImageReference) -> StoredImage | None:
-        """Return an image that is available without contacting a registry, or None.
-
-        There are three such cases: the attempt with the id `holder` already uses the image, a local image archive
-        contains the image, or the image is cached from a pull without credentials.
-        """
-        in_use = self._directory.given_to(holder).get(str(reference))
-        image = None if in_use is None else self._assembled(in_use)
-        if image is not None:
-            return image
-        packed = await self._find_packed(reference)
-        if packed is not None:
-            contents, source = packed
-            # An image archive is trusted, so its image gets cached layers without the checks in `_fetch_layer`.
-            if _is_image_archive(source) and (cached := await self._give(holder, reference, contents)):
-                return cached
-            return await self._fetch(holder, reference, contents, source)
-        record = self._record_of(reference)
-        if record and record.is_public:
-            return await self._give(holder, reference, record.contents)
-        return None
-
-    async def _pulled(self, holder: str, reference: ImageReference, auth: RegistryAuth | None) -> StoredImage:
-        """Return the cached image if it is public or `auth` has pulled it before. Otherwise pull it."""
-        record = self._record_of(reference)
-        if record and self._may_use_cached(reference, record, auth):
-            image = await self._give(holder, reference, record.contents)
-            if image is not None:
-                return image
-        log.info("image=%s pull", reference)
-        self.progress_of(reference).begin()  # covers the wait for the manifest; `_fetch` resets it for the layers
-        contents, repository = await self._registries.contents(reference, self._platform, auth)
-        image = await self._fetch(holder, reference, contents, repository)
-        async with self._directory.locked():
-            self._directory.put_image(reference, NameRecord(contents=contents, is_public=auth is None))
-        self._remember_grant(_grant_of(reference, contents, auth))
-        return image
-
-    def _may_use_cached(self, reference: ImageReference, record: NameRecord, auth: RegistryAuth | None) -> bool:
-        return record.is_public or _grant_of(reference, record.contents, auth) in self._grants
-
-    def _remember_grant(self, grant: bytes) -> None:
-        self._grants[grant] = None
-        if len(self._grants) > _GRANTS_MAX:
-            oldest = next(iter(self._grants))
-            del self._grants[oldest]
-
-    async def _give(self, holder: str, reference: ImageReference, contents: ImageContents) -> StoredImage | None:
-        """Record that the attempt `holder` may use an image, and return the image.
-
-        Return None if one of its layers is missing.
-
-        The caller must already have checked that the attempt is authorized to use the image.
-        """
-        async with self._directory.locked():
-            if (image := self._assembled(contents)) is not None:
-                self._directory.hold(holder, str(reference), contents, is_given=True)
-            return image
-
-    def _assembled(self, contents: ImageContents) -> StoredImage | None:
-        """Return the image, ready to mount, or None if a layer is missing or the number of layers is not allowed."""
-        records = {layer: self._directory.layer(layer) for layer in contents.layers}
-        if not 0 < len(contents.layers) <= LAYERS_MAX or None in records.values():
-            return None
-        # An opaque layer hides all layers below it.
-        opaque = [key_of(layer) for layer, record in records.items() if record and record.hides_all]
-        layers = overlay_layer_keys(contents.layers, opaque)
-        directory = self._directory.layers
-        return StoredImage(id=contents.id, configuration=contents.configuration, directory=directory, layers=layers)
-
-    async def _fetch(
-        self, holder: str, reference: ImageReference, contents: ImageContents, source: LayerSource
-    ) -> StoredImage:
-        """Download and unpack an image's layers from `source`, and return the image, ready to mount.
-
-        `holder` is the id of the attempt that needs the image. A cached layer is reused if `source`, a registry or an
-        archive, confirms that the attempt may access that layer. The largest downloads start first, because they take
-        longest.
-        """
-        if not 0 < len(contents.layers) <= LAYERS_MAX:
-            raise RegistryError(f"it has {len(contents.layers)} layers; an image may have 1 to {LAYERS_MAX}")
-        distinct_layers = {layer.diff_id: layer for layer in contents.layers}.values()
-        layers = sorted(distinct_layers, key=lambda layer: -layer.size)
-        left_bytes = self._settings.images_max
-        download_slots = asyncio.Semaphore(_LAYERS_AT_ONCE)
-        too_large = RegistryError("it is larger than the agent's images_max")
-        if sum(layer.size for layer in layers) > left_bytes:
-            raise too_large
-        progress = self.progress_of(reference)
-        is_packed = _is_image_archive(source) or bool(built_digest(str(reference)))
-        progress.begin(is_from_registry=not is_packed)
-        progress.sizes.update({layer.diff_id: layer.size for layer in layers})
-
-        async def fetch(layer: ImageLayer) -> None:
-            nonlocal left_bytes
-            async with download_slots, self._lock_of((source.origin, layer)):
-                disk_bytes = await self._fetch_layer(source, layer, left_bytes, progress)
-            left_bytes -= disk_bytes
-            if left_bytes < 0:
-                raise too_large
-
-        async with self._directory.locked():
-            self._directory.hold(holder, str(reference), contents, is_given=False)
-        try:
-            await run_concurrently(*map(fetch, layers))
-        finally:
-            self._has_changed.set()
-        if (image := await self._give(holder, reference, contents)) is None:
-            raise RegistryError("a layer was removed while it was pulled")
-        return image
-
-    async def _fetch_layer(
-        self, source: LayerSource, layer: ImageLayer, disk_bytes_max: int, progress: PullProgress
-    ) -> int:
-        """Ensure that an image layer is unpacked in the store, and return the layer's size on disk.
-
-        The layer is downloaded from `source`, unless a cached copy may be reused. Reuse requires `source` to confirm
-        that the caller could download the layer. If `source` is a registry, that registry must also have sent the same
-        layer before.
-        """
-        known = self._directory.layer(layer)
-        sender = f"{source.origin} {layer.digest}"  # how a layer's record notes who has sent it
-        if known is not None:
-            is_from_source = _is_image_archive(source) or sender in known.sources
-            if is_from_source and await source.offers(layer):
-                progress.sizes.pop(layer.diff_id, None)  # it is not downloaded, so the progress does not count it
-                return known.disk_bytes
-        async with self._directory.workplace() as files:  # a temporary directory to unpack into
-            order = UnpackOrder(
-                directory=os.fspath(files),
-                digest=layer.digest,
-                diff_id=layer.diff_id,
-                opaque_attribute=f"{'user' if self.privileges.is_rootless else 'trusted'}.overlay.opaque",
-                content_bytes_max=_ALLOWANCE_BYTES + _RATIO_MAX * layer.size,
-                disk_bytes_max=disk_bytes_max,
-                entries_max=LAYER_ENTRIES_MAX,
-            )
-            outcome = await unpack_layer(source, layer, order, self.privileges.prefix, progress)
-            record = LayerRecord(
-                diff_id=layer.diff_id, disk_bytes=outcome.disk_bytes, hides_all=outcome.hides_all, sources=(sender,)
-            )
-            async with self._directory.locked():
-                self._directory.put_layer(layer, files, record)
-        return outcome.disk_bytes
-
-    def _lock_of(self, key: Hashable) -> asyncio.Lock:
-        return self._locks.setdefault(key, asyncio.Lock())
-
 
 class HeldImages(Frozen, kw_only=False):
     """Gives one attempt access to the shared `ImageStore`, through the `PulledImages` interface.
@@ -574,15 +572,5 @@ def _is_image_archive(source: LayerSource) -> bool:
     return not source.origin
 
 
-def _tag_of(reference: ImageReference) -> ImageReference:
+def _without_digest(reference: ImageReference) -> ImageReference:
     return replace(reference, tag=reference.tag or "latest", digest="")
-
-
-def _grant_of(reference: ImageReference, contents: ImageContents, auth: RegistryAuth | None) -> bytes:
-    """Return a hash of an image and the credentials `auth`, used to remember that those credentials may pull the image.
-
-    Never write the hash to disk, where it would allow offline guessing of the password.
-    """
-    repository = (reference.registry, reference.repository)
-    credentials = auth and (auth.username, auth.password)
-    return hashlib.sha256(repr((repository, contents.id, credentials)).encode()).digest()

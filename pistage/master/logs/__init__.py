@@ -4,7 +4,7 @@
 `run_state`, `index_blocks`, `stream_files`). `replication`, `replication_leader`, `follower_feed` and `feed_policy`
 copy them to other masters.
 
-`compactor` compresses finished attempts into a `compacted_file`, using `repair` for damaged data. `archiver`
+`compactor` compresses `ended_attempts` into a `compacted_file` each, using `repair` for damaged data. `archiver`
 moves old logs to the `archive` with `archive_uploads`, `retention` deletes them, and `run_archive` packs them for
 backups. `scans` finds the runs that need such background work. `reading` serves readers.
 

@@ -1,19 +1,20 @@
 """Log compaction ("sealing" in identifiers): compresses the logs of each finished attempt into one file.
 
-It runs in the background on every master. The logs are first compared with the lengths and SHA-256 digests that the
-agent reported. If data is missing, compaction waits; damage is repaired from another master or logged. The plain files
-are deleted only after the compacted file has been read back and synced.
+Every master compacts its own copy in the background. `LogCompactor` decides when, and `_Compressor` does the work:
 
-An uncompacted attempt has a directory of "plain" files named `STEP.STREAM`, where stream 1 is stdout and 2 is stderr.
-A "part" is one such (step, stream) pair. A "stub" is a pointer to an attempt's logs in the archive.
-`ATTEMPT.sealing` is a compacted file that is being written, and `ATTEMPT.mending` holds copies fetched for a repair.
+1. It waits until all the output that the agent reported has arrived.
+2. It compresses the attempt's plain files, and compares their SHA-256 digests with those that the agent reported.
+3. If a digest differs, it tries again with the copy of another master.
+4. It has the log store replace the plain files with the new file, unless they have changed in the meantime.
 
-A `Stream` describes one part: `end` counts the bytes that the step printed, and `kept` those in the plain file. The two
-differ if the log has gaps, for example because of a size limit. A `StepStream` is the key of a part within its attempt,
-and a `StreamKey` adds the attempt's id. Each run also has a file `index`, with a record for each chunk of its logs.
+These paths in the log directory are involved:
 
-`OutputStore.seal` replaces an attempt's plain files with the compacted file. It does nothing and returns False if the
-plain files no longer match the given "stamps", their sizes and modification times.
+    RUN/index                 one record for each chunk of the run's output
+    RUN/ATTEMPT/STEP.STREAM   a plain file; stream 1 is stdout, and 2 is stderr
+    RUN/ATTEMPT.sealed        the compacted file
+    RUN/ATTEMPT.stub          a pointer to the compacted file, once that has moved to the archive
+    ATTEMPT.sealing           a compacted file that is being written
+    ATTEMPT.mending/          plain files that were fetched from another master for a repair
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from enum import StrEnum
 from itertools import groupby
 from pathlib import Path
 from sqlite3 import Row
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from pistage import wire
 from pistage.background import wait_at_most
@@ -42,6 +43,7 @@ from pistage.core.machine import Outcome
 from pistage.errors import Code, PistageError
 from pistage.master.logs import compacted_file, run_index
 from pistage.master.logs.compacted_file import StepStream, StreamFile
+from pistage.master.logs.ended_attempts import FinishedAttemptLogs, ended_attempts_in
 from pistage.master.logs.repair import OutputRepair
 from pistage.master.logs.run_index import StreamKey
 from pistage.master.logs.run_state import FileStamps, Stream, file_stamps
@@ -49,13 +51,12 @@ from pistage.master.logs.scans import RunScan
 from pistage.master.logs.store import OutputStore
 from pistage.master.state.database import Reader
 from pistage.master.state.queries import log_queries
-from pistage.value import Frozen, Mutable, field
+from pistage.value import Mutable, field
 from pistage.wire import codecs
 
 log = logging.getLogger(__name__)
 
 _DELAY_S = 10.0  # delay after an attempt finishes, because replication lags and live readers are still active
-_UNREPORTED_WAIT_MS = 3_600_000  # a lost agent that returns may still deliver logs that it had not reported
 _PAUSE_S = 10.0  # the first retry delay, which is doubled after each failure
 _PAUSE_MAX_S = 3_600.0
 _SCAN_EVERY_S = 3_600.0  # the scan finds plain files that the queue has missed, for example because it was full
@@ -76,68 +77,14 @@ class CompactionOutcome(StrEnum):
     NOTHING = "nothing"  # there is nothing to compact
 
 
-class _ReportedStream(NamedTuple):
-    length: int
-    sha256: str
-
-
-class _EndedAttempt(Frozen, kw_only=False):
-    """A finished attempt, with the length and SHA-256 that its agent reported for each log stream."""
-
-    id: str
-    run_id: str
-    finished_at: int
-    reported: Mapping[StepStream, _ReportedStream]
-
-    @property
-    def has_printed(self) -> bool:
-        """Return whether the agent reported any log output."""
-        return any(report.length for report in self.reported.values())
-
-    def is_complete(self, streams: Mapping[StepStream, Stream], now: int) -> bool:
-        """Return whether no more log data is expected for this attempt.
-
-        Each stream that the agent reported must have arrived in full. If there are also streams that the agent did not
-        report, their final length is unknown, so a waiting period must have passed since the attempt finished.
-        """
-        if any(streams.get(part, Stream()).end != report.length for part, report in self.reported.items()):
-            return False
-        return streams.keys() <= self.reported.keys() or now >= self.finished_at + _UNREPORTED_WAIT_MS
-
-    def differs(self, part: StepStream, stream: Stream, sha256: str) -> bool:
-        """Return whether a stored log stream, with the digest `sha256`, differs from what the agent reported.
-
-        Return False if the two cannot be compared, because the agent reported no digest or some output is missing.
-        """
-        return part in self.reported and stream.last_gap is None and self.reported[part].sha256 != sha256
-
-
-class _Throttle(Mutable, kw_only=False):
-    """Limits background work to half a core, and aborts it when the master stops. Call it between units of work."""
-
-    stopping: threading.Event
-    since: float = field(default_factory=time.monotonic)
-
-    def __call__(self) -> None:
-        worked_s = time.monotonic() - self.since
-        if worked_s >= _TURN_S or self.stopping.is_set():
-            if self.stopping.wait(worked_s):
-                raise _StoppingError
-            self.since = time.monotonic()
-
-
-class _StoppingError(Exception):
-    pass
-
-
 class LogCompactor:
-    """Compresses the log files of each finished attempt into a single file, in the background.
+    """Finds the finished attempts whose logs are not compacted yet, and compacts them in the background.
 
     Run `serve` on every master, and call `close` afterwards. Pass the outcome of every applied Raft command to
     `on_applied`, which detects the attempts that have finished.
 
-    Finished attempts wait in a queue. A `RunScan` adds those that were missed, by passing run ids to `_queue_plain`.
-    Its `check_recent` visits the newest runs and those "marked" as changed, and `check_all` visits every run daily.
+    Finished attempts wait in a queue, and are retried with a growing delay while their logs are incomplete. A periodic
+    scan of the log directory finds those that the queue has missed.
     """
 
     def __init__(
@@ -150,29 +97,26 @@ class LogCompactor:
         delay_s: float = _DELAY_S,
     ) -> None:
         self._reader = reader
-        self._store = store
         self._directory = directory
         self._delay_s = delay_s
-        self._repair = repair
-        self._thread = ThreadPoolExecutor(1, "sealing")
         self._stopping = threading.Event()
+        self._compressor = _Compressor(store, directory, repair, self._stopping)
+        self.damaged = self._compressor.damaged  # for each damaged attempt, True if no other master can repair it
+        self.sealed_count = 0
+
+        # The queue. An attempt leaves `_due` while it is being compacted, but stays in the two dicts.
         self._due: list[tuple[float, str]] = []  # a heap of (monotonic seconds, attempt id)
-        # The next retry delay in seconds, for each attempt that is in the heap or is being compacted. Its size is
-        # therefore the length of the queue.
-        self._pauses: dict[str, float] = {}
-        # For each attempt in the heap, run ids among which is that of its own run. `on_applied` only knows all the runs
-        # that a command has changed. The ids are needed because the state compresses the rows of old runs, and only
-        # `snapshot.of_runs(ids)` can read those.
-        self._scopes: dict[str, tuple[str, ...]] = {}
+        self._pauses: dict[str, float] = {}  # the seconds until the next retry, by attempt id
+        # By attempt id, the runs in which to look the attempt up. There can be several, because the outcome of a Raft
+        # command does not say to which of its runs an attempt belongs.
+        self._candidate_runs: dict[str, tuple[str, ...]] = {}
         self._has_queued = asyncio.Event()
         self._has_room = asyncio.Event()
-        self._codec = codecs.available()[-1]  # the most preferred one
-        self.damaged: dict[str, bool] = {}  # for each damaged attempt, True if no other master can repair it
-        self.sealed_count = 0
-        self._runs = RunScan(directory, "log-compaction", reader, self._queue_plain, on_pass=self._remove_leftovers)
-        self._damaged_runs: dict[str, str] = {}  # run id by damaged attempt
-        self._sealing = asyncio.Lock()  # held while temporary files are in use
-        store.on_change(lambda run_id: self._runs.mark((run_id,)))
+
+        self._run_scan = RunScan(
+            directory, "log-compaction", reader, self._queue_uncompacted, on_pass=self._compressor.remove_leftovers
+        )
+        store.on_change(lambda run_id: self._run_scan.mark((run_id,)))
 
     def on_applied(self, outcome: Outcome) -> None:
         """Queue the logs of newly finished attempts for compression.
@@ -187,20 +131,51 @@ class LogCompactor:
         """Compress the log files of each finished attempt into a single file, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._scan_periodically())
-            tasks.create_task(self._runs.check_all())
+            tasks.create_task(self._run_scan.check_all())
             tasks.create_task(self._seal_due())
 
     def close(self) -> None:
         """Stop the worker thread and wait briefly for it to exit."""
         self._stopping.set()
-        self._thread.shutdown()
+        self._compressor.close()
+
+    async def seal_ended(self, attempt_ids: Sequence[str]) -> dict[str, CompactionOutcome]:
+        """Compress the logs of these attempts, and return the outcome for each.
+
+        An attempt is skipped unless it has finished and its logs are complete.
+
+        Raises PistageError if the master is stopping.
+        """
+        outcomes = dict.fromkeys(attempt_ids, CompactionOutcome.NOTHING)
+        attempts = await self._load_finished(attempt_ids)
+        attempts.sort(key=lambda attempt: attempt.run_id)
+        for run_id, attempts_of_run in groupby(attempts, lambda attempt: attempt.run_id):
+            outcomes |= await self._compressor.compact(run_id, list(attempts_of_run))
+        for attempt_id, outcome in outcomes.items():
+            if outcome is CompactionOutcome.SEALED:
+                self.sealed_count += 1
+            if outcome is not CompactionOutcome.DAMAGED:
+                self.damaged.pop(attempt_id, None)
+        return outcomes
+
+    async def _load_finished(self, attempt_ids: Sequence[str]) -> list[FinishedAttemptLogs]:
+        """Load the agents' reports of those attempts that have finished."""
+        ids_by_runs: dict[tuple[str, ...], list[str]] = {}
+        for attempt_id in attempt_ids:
+            ids_by_runs.setdefault(self._candidate_runs.get(attempt_id, ()), []).append(attempt_id)
+        rows: list[Row] = []
+        for run_ids, ids_in_runs in ids_by_runs.items():
+            async with self._reader().snapshot() as snapshot:
+                details = await snapshot.of_runs(run_ids)  # the state compresses the rows of old runs
+                rows += await log_queries.reported_streams(details, ids_in_runs)
+        return ended_attempts_in(rows)
 
     # --- the queue of attempts ----------------------------------------------------------------------------------
 
     def _enqueue(self, attempt_id: str, after_s: float = 0.0, run_ids: tuple[str, ...] = ()) -> None:
         if attempt_id not in self._pauses and len(self._pauses) < _WAITING_MAX:
             self._pauses[attempt_id] = _PAUSE_S
-            self._scopes[attempt_id] = run_ids
+            self._candidate_runs[attempt_id] = run_ids
             heapq.heappush(self._due, (time.monotonic() + after_s, attempt_id))
             self._has_queued.set()
 
@@ -243,7 +218,9 @@ class LogCompactor:
             self._pauses[attempt_id] = min(2 * pause_s, _PAUSE_MAX_S)
             heapq.heappush(self._due, (time.monotonic() + pause_s, attempt_id))
         else:
-            del self._scopes[attempt_id]
+            del self._candidate_runs[attempt_id]
+
+    # --- the scan of the log directory --------------------------------------------------------------------------
 
     async def _scan_periodically(self) -> None:
         while True:
@@ -255,27 +232,21 @@ class LogCompactor:
 
     async def _scan(self) -> None:
         """Queue the finished attempts of changed and recent runs whose logs are not compacted yet."""
-        await self._runs.check_recent()
-        # Forget the attempts that are no longer damaged, and then those whose run was removed.
-        self._damaged_runs = {
-            attempt_id: run_id for attempt_id, run_id in self._damaged_runs.items() if attempt_id in self.damaged
-        }
-        for attempt_id, run_id in list(self._damaged_runs.items()):
-            if not (self._directory / run_id / attempt_id).exists():
-                del self.damaged[attempt_id]
+        await self._run_scan.check_recent()
+        self._compressor.forget_removed_damage()
 
-    async def _queue_plain(self, run_ids: Sequence[str]) -> int:
+    async def _queue_uncompacted(self, run_ids: Sequence[str]) -> int:
         """Queue the finished attempts of these runs that have plain files.
 
         Each run with plain files is also marked, so that the next scan checks it again. Return how many runs were newly
         marked, from which the scan decides whether it has found a backlog and should continue with older runs.
         """
-        by_run = await self._in_thread(lambda: self._plain_attempts(run_ids))
-        new_count = sum(not self._runs.is_marked(run_id) for run_id in by_run)
-        self._runs.mark(by_run)  # until all their attempts are compacted
-        for run_id, plain in by_run.items():
-            for start in range(0, len(plain), _ROWS_AT_ONCE):
-                await self._queue_ended(run_id, plain[start : start + _ROWS_AT_ONCE])
+        by_run = await self._compressor.list_uncompacted(run_ids)
+        new_count = sum(not self._run_scan.is_marked(run_id) for run_id in by_run)
+        self._run_scan.mark(by_run)  # until all their attempts are compacted
+        for run_id, attempt_ids in by_run.items():
+            for start in range(0, len(attempt_ids), _ROWS_AT_ONCE):
+                await self._queue_ended(run_id, attempt_ids[start : start + _ROWS_AT_ONCE])
         return new_count
 
     async def _queue_ended(self, run_id: str, attempt_ids: list[str]) -> None:
@@ -288,7 +259,7 @@ class LogCompactor:
             # The run has finished, and has logs of probes that were deleted from the state. All its other attempts are
             # in `ended_ids`.
             probe_ids = [attempt_id for attempt_id in attempt_ids if attempt_id not in ended_ids]
-            await self._seal_deleted_probes(run_id, run_ended_at, probe_ids)
+            await self._compact_deleted_probes(run_id, run_ended_at, probe_ids)
         # Leave half of the queue for attempts that have just finished.
         while len(self._pauses) + len(ended_ids) > _WAITING_MAX // 2:
             self._has_room.clear()
@@ -298,71 +269,57 @@ class LogCompactor:
             if not is_beyond_repair:
                 self._enqueue(attempt_id, run_ids=(run_id,))
 
-    async def _seal_deleted_probes(self, run_id: str, run_ended_at: int, probe_ids: list[str]) -> None:
+    async def _compact_deleted_probes(self, run_id: str, run_ended_at: int, probe_ids: list[str]) -> None:
         """Compact the logs of a finished run's probes that the state no longer lists.
 
         A probe is an attempt of a task that polls for a condition. The queue looks up attempts in the state, so it
         cannot handle deleted probes. If their plain files remained, the run could never be archived.
         """
-        probes = [_EndedAttempt(probe_id, run_id, run_ended_at, reported={}) for probe_id in probe_ids]
-        async with self._sealing:
-            await self._seal_run(run_id, probes)
+        probes = [FinishedAttemptLogs(probe_id, run_id, run_ended_at, reported={}) for probe_id in probe_ids]
+        await self._compressor.compact(run_id, probes)
 
-    def _plain_attempts(self, run_ids: Iterable[str]) -> dict[str, list[str]]:
-        """Return the ids of the attempts that have a directory of plain files, by run id."""
-        found: dict[str, list[str]] = {}
-        for run_id in run_ids:
-            with contextlib.suppress(FileNotFoundError), os.scandir(self._directory / run_id) as entries:
-                names = [entry.name for entry in entries if ids.is_id(entry.name) and entry.is_dir()]
-                if names:
-                    found[run_id] = names
-        return found
 
-    async def _remove_leftovers(self) -> None:
-        """Delete the temporary files that a crash has left."""
+class _Compressor:
+    """Verifies, repairs and compresses the plain files of finished attempts, on a throttled thread of its own."""
 
-        def remove() -> None:
-            for path in self._directory.glob("*.*ing"):
-                if path.suffix == ".sealing":
-                    path.unlink(missing_ok=True)
-                elif path.suffix == ".mending":
-                    shutil.rmtree(path, ignore_errors=True)
+    def __init__(self, store: OutputStore, directory: Path, repair: OutputRepair, stopping: threading.Event) -> None:
+        self._store = store
+        self._directory = directory
+        self._repair = repair
+        self._stopping = stopping
+        self._thread = ThreadPoolExecutor(1, "sealing")
+        self._codec = codecs.available()[-1]  # the most preferred one
+        self._temporary_files_lock = asyncio.Lock()
+        self.damaged: dict[str, bool] = {}  # see `LogCompactor.damaged`
+        self._damaged_runs: dict[str, str] = {}  # run id by damaged attempt
 
-        async with self._sealing:
-            await self._in_thread(remove)
-
-    # --- compaction ---
-
-    async def seal_ended(self, attempt_ids: Sequence[str]) -> dict[str, CompactionOutcome]:
-        """Compress the logs of these attempts, and return the outcome for each.
-
-        An attempt is skipped unless it has finished and its logs are complete.
-
-        Raises PistageError if the master is stopping.
-        """
-        outcomes = dict.fromkeys(attempt_ids, CompactionOutcome.NOTHING)
-        by_scope: dict[tuple[str, ...], list[str]] = {}
-        for attempt_id in attempt_ids:
-            by_scope.setdefault(self._scopes.get(attempt_id, ()), []).append(attempt_id)
-        rows: list[Row] = []
-        for run_ids, asked in by_scope.items():
-            async with self._reader().snapshot() as snapshot:
-                rows += await log_queries.reported_streams(await snapshot.of_runs(run_ids), asked)
-        rows_by_attempt = groupby(rows, lambda row: str(row["id"]))  # each attempt has one row per step
-        ended = [_ended_attempt(list(group)) for _, group in rows_by_attempt]
-        ended.sort(key=lambda attempt: attempt.run_id)
-        for run_id, group in groupby(ended, lambda attempt: attempt.run_id):
-            async with self._sealing:
-                outcomes |= await self._seal_run(run_id, list(group))
-        for attempt_id, outcome in outcomes.items():
-            if outcome is CompactionOutcome.SEALED:
-                self.sealed_count += 1
-            if outcome is not CompactionOutcome.DAMAGED:
-                self.damaged.pop(attempt_id, None)
-        return outcomes
-
-    async def _seal_run(self, run_id: str, attempts: Sequence[_EndedAttempt]) -> dict[str, CompactionOutcome]:
+    async def compact(self, run_id: str, attempts: Sequence[FinishedAttemptLogs]) -> dict[str, CompactionOutcome]:
         """Compact finished attempts of one run. Return the outcome of each attempt that needed any work."""
+        async with self._temporary_files_lock:
+            return await self._compact_run(run_id, attempts)
+
+    async def list_uncompacted(self, run_ids: Iterable[str]) -> dict[str, list[str]]:
+        """Return the ids of the attempts that have a directory of plain files, by run id."""
+        return await self._in_thread(lambda: _attempt_directories(self._directory, run_ids))
+
+    async def remove_leftovers(self) -> None:
+        """Delete the temporary files that a crash has left."""
+        async with self._temporary_files_lock:
+            await self._in_thread(lambda: _remove_temporary_files(self._directory))
+
+    def forget_removed_damage(self) -> None:
+        """Forget the attempts that are no longer damaged, and then those whose run was removed."""
+        self._damaged_runs = {
+            attempt_id: run_id for attempt_id, run_id in self._damaged_runs.items() if attempt_id in self.damaged
+        }
+        for attempt_id, run_id in list(self._damaged_runs.items()):
+            if not (self._directory / run_id / attempt_id).exists():
+                del self.damaged[attempt_id]
+
+    def close(self) -> None:
+        self._thread.shutdown()
+
+    async def _compact_run(self, run_id: str, attempts: Sequence[FinishedAttemptLogs]) -> dict[str, CompactionOutcome]:
         directory = self._directory / run_id
         if not directory.exists():
             return {}
@@ -370,7 +327,7 @@ class LogCompactor:
         # detected before the compacted file replaces these files.
         stamps = {attempt.id: await asyncio.to_thread(file_stamps, directory / attempt.id) for attempt in attempts}
         outcomes: dict[str, CompactionOutcome] = {}
-        to_compress: list[_EndedAttempt] = []
+        to_compress: list[FinishedAttemptLogs] = []
         for attempt in attempts:
             plain_stamps = stamps[attempt.id]  # empty if the attempt has no plain files
             if plain_stamps and run_index.compacted_path(directory, attempt.id).exists():
@@ -386,81 +343,60 @@ class LogCompactor:
                 to_compress.append(attempt)
         streams = await self._streams(directory, {attempt.id for attempt in to_compress}) if to_compress else {}
         for attempt in to_compress:
-            parts = {
+            attempt_streams = {
                 (step, stream_number): stream
                 for (attempt_id, step, stream_number), stream in streams.items()
                 if attempt_id == attempt.id
             }
-            if attempt.is_complete(parts, wire.now_ms()):
-                outcomes[attempt.id] = await self._seal_attempt(attempt, stamps[attempt.id], parts)
+            if attempt.is_complete(attempt_streams, wire.now_ms()):
+                outcomes[attempt.id] = await self._compact_attempt(attempt, stamps[attempt.id], attempt_streams)
             else:
                 outcomes[attempt.id] = CompactionOutcome.LATER
         return outcomes
 
     async def _streams(self, directory: Path, attempt_ids: Collection[str]) -> Mapping[StreamKey, Stream]:
-        """Return the state of these attempts' log streams.
-
-        The store has it in memory while the run is open for writing. Otherwise it is read from the run's index, up to
-        the first record that is malformed (not `is_sound`) or does not continue its stream.
-        """
-        known = await self._store.streams(directory.name, attempt_ids)
-        if known is not None:
-            return known
+        """Return the lengths of these attempts' streams: from memory if the run is open, or else from its index."""
+        in_memory = await self._store.streams(directory.name, attempt_ids)
+        if in_memory is not None:
+            return in_memory
         throttle = _Throttle(self._stopping)
+        return await self._in_thread(lambda: _read_streams(directory / "index", attempt_ids, throttle))
 
-        def read() -> Mapping[StreamKey, Stream]:
-            streams: dict[StreamKey, Stream] = {}
-            for number, record in enumerate(run_index.all_records(directory / "index")):
-                if record.is_barrier and record.is_sound:  # marks the start of a leader's term, and has no stream
-                    continue
-                stream = streams.setdefault(record.key, Stream())
-                if not record.is_sound or not stream.is_followed_by(record):
-                    break  # left by a crash; truncated when the run is opened
-                stream.add(record)
-                if number % 1024 == 0:
-                    throttle()
-            return {
-                (attempt_id, step, stream_number): stream
-                for (attempt_id, step, stream_number), stream in streams.items()
-                if attempt_id in attempt_ids
-            }
-
-        return await self._in_thread(read)
-
-    async def _seal_attempt(
-        self, attempt: _EndedAttempt, stamps: FileStamps, streams: Mapping[StepStream, Stream]
+    async def _compact_attempt(
+        self, attempt: FinishedAttemptLogs, stamps: FileStamps, streams: Mapping[StepStream, Stream]
     ) -> CompactionOutcome:
-        fresh = self._directory / f"{attempt.id}.sealing"
+        """Compact one attempt whose logs are complete. `stamps` are those of its plain files."""
+        target = self._directory / f"{attempt.id}.sealing"
         if not any(stream.kept for stream in streams.values()):
             return CompactionOutcome.NOTHING
         try:
-            outcome, damaged = await self._write_sealed(attempt, streams, fresh, repaired_paths={})
+            outcome, damaged = await self._write_and_verify(attempt, streams, target, repaired_paths={})
             if outcome is CompactionOutcome.DAMAGED:
-                outcome = await self._seal_repaired(attempt, streams, fresh, damaged)
+                outcome = await self._write_from_other_masters(attempt, streams, target, damaged)
             if outcome is CompactionOutcome.SEALED:
-                is_in_place = await self._store.seal(attempt.run_id, attempt.id, fresh, stamps)
+                is_in_place = await self._store.seal(attempt.run_id, attempt.id, target, stamps)
                 if not is_in_place:
                     return CompactionOutcome.LATER
         finally:
-            fresh.unlink(missing_ok=True)
+            target.unlink(missing_ok=True)
         return outcome
 
-    async def _write_sealed(
+    async def _write_and_verify(
         self,
-        attempt: _EndedAttempt,
+        attempt: FinishedAttemptLogs,
         streams: Mapping[StepStream, Stream],
-        fresh: Path,
+        target: Path,
         repaired_paths: Mapping[StepStream, Path],
     ) -> tuple[CompactionOutcome, Collection[StepStream]]:
-        """Compress an attempt's log streams into the new compacted file `fresh`.
+        """Compress an attempt's log streams to `target`, and compare their digests with the report.
 
         `repaired_paths` maps streams to repaired copies, which are used in place of the local files. Returns the
         outcome, and the streams that were found to be damaged.
         """
         plain = self._directory / attempt.run_id / attempt.id
         sources = [
-            StreamFile(*part, path=repaired_paths.get(part, plain / _file_name(part)), length=stream.kept)
-            for part, stream in sorted(streams.items())  # sorted, so that every master writes the same file
+            StreamFile(*key, path=repaired_paths.get(key, plain / _file_name(key)), length=stream.kept)
+            for key, stream in sorted(streams.items())  # sorted, so that every master writes the same file
             if stream.kept
         ]
         where = f"run={attempt.run_id} attempt={attempt.id}"
@@ -469,7 +405,7 @@ class LogCompactor:
                 return CompactionOutcome.LATER, ()  # the temporary copy would leave no disk space for running steps
             throttle = _Throttle(self._stopping)
             sealed = await self._in_thread(
-                lambda: compacted_file.write(fresh, sources, codec=self._codec, between=throttle)
+                lambda: compacted_file.write(target, sources, codec=self._codec, between=throttle)
             )
         except OSError as error:  # the run was removed, or the disk is full
             log.info("%s log compaction failed; will retry: %s", where, error)
@@ -479,7 +415,7 @@ class LogCompactor:
                 raise
             self._report_damaged(attempt, f"{where} logs cannot be compacted: {damage}")
             return CompactionOutcome.DAMAGED, streams.keys()
-        damaged = [part for part, stream in sealed.items() if attempt.differs(part, streams[part], stream.sha256)]
+        damaged = [key for key, stream in sealed.items() if attempt.differs(key, streams[key], stream.sha256)]
         if damaged:
             found = "; ".join(
                 f"step={step} stream={number} SHA-256 {sealed[step, number].sha256}" for step, number in damaged
@@ -488,36 +424,40 @@ class LogCompactor:
             self._report_damaged(attempt, message)
         return (CompactionOutcome.DAMAGED if damaged else CompactionOutcome.SEALED), damaged
 
-    async def _seal_repaired(
-        self, attempt: _EndedAttempt, streams: Mapping[StepStream, Stream], fresh: Path, damaged: Collection[StepStream]
+    async def _write_from_other_masters(
+        self,
+        attempt: FinishedAttemptLogs,
+        streams: Mapping[StepStream, Stream],
+        target: Path,
+        damaged: Collection[StepStream],
     ) -> CompactionOutcome:
         """Compress an attempt's logs, replacing the `damaged` streams with copies from another master.
 
         Each master is tried in turn, until the copies match the digests that the agent reported.
         """
-        into = self._directory / f"{attempt.id}.mending"
+        copies_directory = self._directory / f"{attempt.id}.mending"
         where = f"run={attempt.run_id} attempt={attempt.id}"
-        is_hopeless = True  # stays true only if every other master's copy turns out to be damaged too
+        is_beyond_repair = True  # stays true only if every other master's copy turns out to be damaged too
         try:
             for node_id in self._repair.sources:
                 try:
-                    await self._repair.fetch(node_id, attempt.run_id, attempt.id, into)
+                    await self._repair.fetch(node_id, attempt.run_id, attempt.id, copies_directory)
                 except PistageError as refusal:
                     log.info("%s master=%s cannot repair it now: %s", where, node_id, refusal)
-                    is_hopeless = False
+                    is_beyond_repair = False
                     continue
-                repaired_paths = {part: into / _file_name(part) for part in damaged}
-                outcome, _ = await self._write_sealed(attempt, streams, fresh, repaired_paths)
+                repaired_paths = {key: copies_directory / _file_name(key) for key in damaged}
+                outcome, _ = await self._write_and_verify(attempt, streams, target, repaired_paths)
                 if outcome is CompactionOutcome.SEALED:
                     log.warning("%s repaired from master=%s", where, node_id)
                     return outcome
-                is_hopeless = is_hopeless and outcome is CompactionOutcome.DAMAGED
+                is_beyond_repair = is_beyond_repair and outcome is CompactionOutcome.DAMAGED
         finally:
-            await asyncio.to_thread(shutil.rmtree, into, ignore_errors=True)
-        self.damaged[attempt.id] = is_hopeless
+            await asyncio.to_thread(shutil.rmtree, copies_directory, ignore_errors=True)
+        self.damaged[attempt.id] = is_beyond_repair
         return CompactionOutcome.DAMAGED
 
-    def _report_damaged(self, attempt: _EndedAttempt, what: str) -> None:
+    def _report_damaged(self, attempt: FinishedAttemptLogs, what: str) -> None:
         if attempt.id not in self.damaged:
             self.damaged[attempt.id] = False  # another master may still be able to repair it
             self._damaged_runs[attempt.id] = attempt.run_id
@@ -530,17 +470,61 @@ class LogCompactor:
             raise PistageError(Code.UNAVAILABLE, "this master is stopping") from None
 
 
-def _file_name(part: StepStream) -> str:
-    step, stream_number = part
+class _Throttle(Mutable, kw_only=False):
+    """Limits background work to half a core, and aborts it when the master stops. Call it between units of work."""
+
+    stopping: threading.Event
+    since: float = field(default_factory=time.monotonic)
+
+    def __call__(self) -> None:
+        worked_s = time.monotonic() - self.since
+        if worked_s >= _TURN_S or self.stopping.is_set():
+            if self.stopping.wait(worked_s):
+                raise _StoppingError
+            self.since = time.monotonic()
+
+
+class _StoppingError(Exception):
+    """Aborts work on the thread, because the master is stopping."""
+
+
+def _read_streams(index: Path, attempt_ids: Collection[str], throttle: _Throttle) -> dict[StreamKey, Stream]:
+    """Add up the records of a run's index, as far as they are intact. Return the streams of these attempts."""
+    streams: dict[StreamKey, Stream] = {}
+    for number, record in enumerate(run_index.all_records(index)):
+        if record.is_barrier and record.is_sound:  # marks the start of a leader's term, and has no stream
+            continue
+        stream = streams.setdefault(record.key, Stream())
+        if not record.is_sound or not stream.is_followed_by(record):
+            break  # left by a crash; truncated when the run is opened
+        stream.add(record)
+        if number % 1024 == 0:
+            throttle()
+    return {
+        (attempt_id, step, stream_number): stream
+        for (attempt_id, step, stream_number), stream in streams.items()
+        if attempt_id in attempt_ids
+    }
+
+
+def _attempt_directories(directory: Path, run_ids: Iterable[str]) -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
+    for run_id in run_ids:
+        with contextlib.suppress(FileNotFoundError), os.scandir(directory / run_id) as entries:
+            names = [entry.name for entry in entries if ids.is_id(entry.name) and entry.is_dir()]
+            if names:
+                found[run_id] = names
+    return found
+
+
+def _remove_temporary_files(directory: Path) -> None:
+    for path in directory.glob("*.*ing"):
+        if path.suffix == ".sealing":
+            path.unlink(missing_ok=True)
+        elif path.suffix == ".mending":
+            shutil.rmtree(path, ignore_errors=True)
+
+
+def _file_name(key: StepStream) -> str:
+    step, stream_number = key
     return f"{step}.{stream_number}"
-
-
-def _ended_attempt(rows: Sequence[Row]) -> _EndedAttempt:
-    """Build an attempt from its rows of `log_queries.reported_streams`, which has one row per step."""
-    reported: dict[StepStream, _ReportedStream] = {}
-    for row in rows:
-        for number, name in ((1, "stdout"), (2, "stderr")):
-            if row[f"{name}_sha256"]:  # an interrupted step reports no digest
-                reported[row["step"], number] = _ReportedStream(row[f"{name}_bytes"], row[f"{name}_sha256"])
-    first = rows[0]  # every row repeats the attempt's own columns
-    return _EndedAttempt(first["id"], first["run_id"], first["finished_at"] or 0, reported)

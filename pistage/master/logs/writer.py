@@ -1,22 +1,17 @@
-"""The log writer, which runs on a dedicated thread: tracks stream lengths and makes writes durable in a safe order.
+"""The log writer, which runs on a dedicated thread: appends step output to a run's files, and makes it durable.
+
+A stream is the stdout or stderr of one step. Its bytes are in the file RUN/ATTEMPT/STEP.STREAM. The file RUN/index has
+one fixed-size record for each chunk of output (a frame), and for each gap: output that was printed but is not stored.
 
 Data is synced before the index records that refer to it. Bytes that a crash left without a record are truncated when
 the run is reopened. They were never acknowledged, so their sender still has them.
 
-A run's index is replicated like a Raft log: each record carries the term of the leader that accepted it, and a follower
-replaces the records that conflict with its leader's. In the methods below, `touched` collects the runs that an
-operation has written to, so that `_durably` can sync or discard those writes together.
+A run's index is replicated like a Raft log. Each record carries the term of the leader that accepted it. On the leader,
+`write` appends the frames from agents. On a follower, `extend` appends the leader's records, and replaces the local
+records that conflict with them.
 
-A "stream" is the stdout or stderr of one step, and its bytes are in the file RUN/ATTEMPT/STEP.STREAM. RUN/index has one
-fixed-size record for each chunk of output (a "frame"). A "gap" is a record that only reports missing output.
-
-- `record.length` counts the bytes that the step printed. `record.kept` counts those in the file, and is 0 for a gap.
-- `stream.end` is the total length of a stream's records, and `stream.missing` is the part of it that is in gaps.
-- `run.count` is the number of records in a run's index. An `Extent` is that number with the last record's term.
-- `run.write` only buffers a record in `run.unwritten`, from where `_make_durable` writes it to the index.
-
-The logs of a finished attempt are compressed into one file, which identifiers call "seal" or "compact". "Unseal" and
-"expand" mean to decompress them.
+Once an attempt has finished, `seal` replaces its files with one compacted file. Later, `archive` replaces that with a
+stub, which points to a copy in the archive.
 """
 
 from __future__ import annotations
@@ -25,8 +20,9 @@ import errno
 import logging
 import os
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
@@ -35,7 +31,6 @@ from pistage.core import ids, limits
 from pistage.core.plans.service_steps import is_service_step
 from pistage.errors import Code, PistageError
 from pistage.master.logs import run_index
-from pistage.master.logs.compacted_file import expand_compacted
 from pistage.master.logs.promised_term import promised_term, write_promise
 from pistage.master.logs.run_index import RECORD_BYTES, FrameRecord, StreamKey, stream_path
 from pistage.master.logs.run_state import (
@@ -48,6 +43,7 @@ from pistage.master.logs.run_state import (
     recover_run,
     without_repeat,
 )
+from pistage.master.logs.stream_files import StreamFiles
 from pistage.master.state.directories import sync_directory
 from pistage.value import Frozen, replace
 from pistage.wire import OutputFrame, OutputGap
@@ -62,7 +58,7 @@ _SYNCS_AT_ONCE = 16
 # could add gaps forever.
 _GAPS_MAX = 65_536
 _TAILS_MIN = 64  # streams per run whose last bytes are stored after a size limit, however low the run's limit is
-T = TypeVar("T")
+T = TypeVar("T")  # unused, but a released name
 
 
 class AppendResult(Frozen, kw_only=False, not_compared="count"):
@@ -118,9 +114,8 @@ class OutputWriter:
         # A stream that exceeds a size limit still has its last bytes (its tail) stored. Together, a run's tails may be
         # as large as the run's log size limit.
         self._tails_max = max(_TAILS_MIN, bounds.run_bytes_max // limits.LOG_TAIL_BYTES_MAX)
-        # The open runs, and the descriptors of the open stream files. In both, the least recently used comes first.
-        self._runs: OrderedDict[str, OpenRun] = OrderedDict()
-        self._files: OrderedDict[Path, int] = OrderedDict()
+        self._runs: OrderedDict[str, OpenRun] = OrderedDict()  # the open runs; the least recently used comes first
+        self._files = StreamFiles(_FILES_OPEN)
         self._syncers = ThreadPoolExecutor(_SYNCS_AT_ONCE, "sync")
         self.term = promised_term(directory)  # leaders of lower terms are rejected
 
@@ -131,9 +126,9 @@ class OutputWriter:
 
         Return one result or error per chunk.
         """
-        touched: dict[str, OpenRun] = {}
         try:
-            return self._durably(touched, lambda: [self._append(incoming, touched) for incoming in batch])
+            with self._transaction() as changed_runs:
+                return [self._append(incoming, changed_runs) for incoming in batch]
         except PistageError as refusal:
             return [refusal] * len(batch)
 
@@ -143,19 +138,15 @@ class OutputWriter:
         The marker (a barrier record) is appended only if the run has logs from earlier terms. By Raft §5.4.2, those are
         safe only once a record of the leader's own term follows them.
         """
-        touched: dict[str, OpenRun] = {}
-
-        def append_barrier() -> Extent:
+        with self._transaction() as changed_runs:
             self._refuse_deposed(term)
             run = self._open(run_id)
             if run.count and run.term < term:
                 run.write(run_index.barrier(run_id, term))
-                touched[run_id] = run
+                changed_runs[run_id] = run
             return run.extent
 
-        return self._durably(touched, append_barrier)
-
-    def _append(self, incoming: IncomingFrame, touched: dict[str, OpenRun]) -> AppendResult | PistageError:
+    def _append(self, incoming: IncomingFrame, changed_runs: dict[str, OpenRun]) -> AppendResult | PistageError:
         frame = incoming.frame
         if incoming.term != self.term:
             return _deposed(self.term)
@@ -170,29 +161,29 @@ class OutputWriter:
         if not self._is_within_limits(run, stream, record):
             return AppendResult(stream.end, stream.missing, is_full=True, count=run.count)
         try:
-            fd = self._file(stream_path(run.directory, key)) if data else None  # a gap has no data, and needs no file
+            # A gap has no data, and needs no file.
+            fd = self._files.open(stream_path(run.directory, key)) if data else None
         except PistageError as damage:  # a damaged compacted file affects no other frame in the batch
             return damage
-        touched[incoming.run_id] = run
+        changed_runs[incoming.run_id] = run
         if fd is not None:
             _write_all(fd, memoryview(data))
-        run.write(record)
+        run.write(record)  # only buffered until `_make_durable`
         stream = run.streams[key]
         return AppendResult(stream.end, stream.missing, count=run.count)
 
     def _is_within_limits(self, run: OpenRun, stream: Stream, record: FrameRecord) -> bool:
-        """Return whether a record may be appended to a run's log without exceeding a limit.
+        """Return whether a record may be appended to a run's log.
 
-        There are three kinds of limits: on ordinary log data, on the final bytes that are still stored after a stream
-        has exceeded its limit, and on the number of markers for missing output. If even such a marker is rejected, the
-        agent stops sending the stream, and the remaining output is lost.
+        A stream that exceeds a size limit loses its middle. It continues with a gap, and then with its last bytes, the
+        tail. Gaps, tails and ordinary output each have their own limits. If even a gap is rejected, the agent stops
+        sending the stream, and the remaining output is lost.
         """
         if record.gap is not None:
-            # A gap `makes_room` if it drops the middle of an oversized stream so that its last bytes can be stored.
-            # Such a gap starts a new tail.
-            exceeds_tails = record.makes_room and run.tails >= self._tails_max
+            starts_tail = record.makes_room
+            exceeds_tails = starts_tail and run.tails >= self._tails_max
             return run.gaps < _GAPS_MAX and not exceeds_tails
-        if stream.tail is not None:  # the stream has exceeded a limit, and `tail` counts the bytes stored since then
+        if stream.tail is not None:  # the record belongs to a tail, which has this many bytes so far
             return stream.tail + record.length <= limits.LOG_TAIL_BYTES_MAX
         step_bytes_so_far = run.steps[record.attempt_id, record.step]
         step_bytes = step_bytes_so_far + record.length
@@ -239,21 +230,18 @@ class OutputWriter:
         Local records that conflict with the leader's are truncated first. Returns one result for each batch.
         """
         self.promise(term)
-        touched: dict[str, OpenRun] = {}
-        return self._durably(touched, lambda: tuple(self._store_batch(batch, touched) for batch in batches))
+        with self._transaction() as changed_runs:
+            return tuple(self._store_batch(batch, changed_runs) for batch in batches)
 
-    def _store_batch(self, batch: RecordBatch, touched: dict[str, OpenRun]) -> Fit:
+    def _store_batch(self, batch: RecordBatch, changed_runs: dict[str, OpenRun]) -> Fit:
         """Merge one run's batch from the leader into the local log.
 
-        `batch.start` is the position of its first record in the index, and `batch.before` is the leader's record before
-        that. For example, take a batch with the records 5 to 9, and a local index that ends with the same 5 and 6. Two
-        records are then "known", and the "fresh" ones start at 7. The result has `is_taken`, and its `count` is 10.
-
-        If the batch does not continue the local log, `count` is instead the record from which the leader should resend.
-        An attempt in `batch.stubs` is archived: its records come with a pointer into the archive instead of log data.
+        The result's `count` is the index position from which the leader should send next. For example, take a batch
+        with the records 5 to 9, and a local index that ends with the same 5 and 6. The records 7 to 9 are appended, and
+        `count` is 10. If the local index ended at 2 instead, the batch would not be taken, and `count` would be 3.
         """
         has_partial_record = len(batch.records) % RECORD_BYTES != 0
-        is_second_batch_of_run = batch.run_id in touched  # the records of the first one are not in the index yet
+        is_second_batch_of_run = batch.run_id in changed_runs  # the records of the first one are not in the index yet
         if not ids.is_id(batch.run_id) or has_partial_record or is_second_batch_of_run:
             raise PistageError(Code.INVALID, "not a batch of a run's records")
         run = self._open(batch.run_id)
@@ -264,72 +252,60 @@ class OutputWriter:
             # The local record before the batch differs from the leader's, so ask for its whole term again.
             return Fit(is_taken=False, count=run_index.first_of_term(index, batch.start - 1))
 
-        # The batch starts with records that are already here ("known"). The remaining records are "fresh".
+        # Skip the records that are already here. If a different record follows them, it is from a former leader.
         batch_count = len(batch.records) // RECORD_BYTES
         known_count = run_index.equal_count(run_index.read_raw(index, batch.start, batch_count), batch.records)
-        first_fresh = batch.start + known_count  # a position in the run's index
-        has_conflict = known_count < batch_count and first_fresh < run.count  # another record is at that position
+        first_new_position = batch.start + known_count
+        has_conflict = known_count < batch_count and first_new_position < run.count
         if has_conflict:
-            run = self._truncate(run, first_fresh)
-        known, fresh = (run_index.unpack(part) for part in run_index.split(batch.records, known_count))
+            run = self._truncate(run, first_new_position)
+        known_records, new_records = (run_index.unpack(part) for part in run_index.split(batch.records, known_count))
 
+        # For an archived attempt, the batch has a stub instead of log data.
         stubs = {attempt_id: stub for attempt_id, stub in batch.stubs if ids.is_id(attempt_id)}
-        run = self._decompress_attempts(run, fresh, stubs)
-        if run.count < first_fresh:  # reopening the run has cut off records that the fresh ones follow
+        run = self._decompress_attempts(run, new_records, stubs)
+        if run.count < first_new_position:  # reopening the run has cut off records that the new ones follow
             return Fit(is_taken=False, count=run.count)
 
-        touched[batch.run_id] = run
-        self._put_stubs(run, fresh, stubs)
-        known_bytes = sum(record.kept for record in known if record.attempt_id not in stubs)
-        self._append_records(run, fresh, memoryview(batch.data)[known_bytes:], stubs)
+        changed_runs[batch.run_id] = run
+        self._put_stubs(run, new_records, stubs)
+        known_bytes = sum(record.kept for record in known_records if record.attempt_id not in stubs)
+        self._append_records(run, new_records, memoryview(batch.data)[known_bytes:], stubs)
         return Fit(is_taken=True, count=batch.start + batch_count)
 
-    def _decompress_attempts(self, run: OpenRun, fresh: list[FrameRecord], stubs: Collection[str]) -> OpenRun:
-        """Decompress the logs of each attempt to which the records `fresh` add data, and return the run's state.
+    def _decompress_attempts(self, run: OpenRun, records: list[FrameRecord], stubs: Collection[str]) -> OpenRun:
+        """Decompress the logs of each attempt to which `records` add data, and return the run's state.
 
         If an attempt's logs cannot be decompressed, the run is reopened. That cuts its index off before those logs, so
         that the leader sends them again.
         """
-        attempts_with_data = {record.attempt_id for record in fresh if record.kept and record.attempt_id not in stubs}
+        attempts_with_data = {record.attempt_id for record in records if record.kept and record.attempt_id not in stubs}
         if all(expand_for_writing(run.directory, attempt_id) for attempt_id in attempts_with_data):
             return run
         run_id = run.directory.name
         self.close_run(run_id)
         return self._open(run_id)
 
-    def _put_stubs(self, run: OpenRun, fresh: list[FrameRecord], stubs: dict[str, bytes]) -> None:
-        """Store the pointer into the archive for each archived attempt among the records `fresh`."""
-        for attempt_id in {record.attempt_id for record in fresh if record.attempt_id in stubs}:
-            self._close_below(run.directory / attempt_id)
+    def _put_stubs(self, run: OpenRun, records: list[FrameRecord], stubs: dict[str, bytes]) -> None:
+        """Store the pointer into the archive for each archived attempt among `records`."""
+        for attempt_id in {record.attempt_id for record in records if record.attempt_id in stubs}:
+            self._files.close_below(run.directory / attempt_id)
             put_stub(run.directory, attempt_id, stubs[attempt_id])
 
-    def _append_records(self, run: OpenRun, fresh: list[FrameRecord], data: memoryview, stubs: Collection[str]) -> None:
-        """Validate the records `fresh`, and then append them with their log `data`.
-
-        The validation works on copies of the streams' lengths, so that invalid records change nothing.
-        """
-        streams: dict[StreamKey, Stream] = {}
-        term = run.term
-        for record in fresh:
-            if record.key not in streams:
-                streams[record.key] = replace(run.stream(record.key))
-            stream = streams[record.key]
-            is_valid = record.is_sound and record.term >= term and (record.is_barrier or stream.is_followed_by(record))
-            if not is_valid:
-                raise PistageError(
-                    Code.INVALID, f"run {run.directory.name}: a record does not follow the one before it"
-                )
-            stream.add(record)
-            term = record.term
-        unarchived = [record for record in fresh if record.attempt_id not in stubs]
+    def _append_records(
+        self, run: OpenRun, records: list[FrameRecord], data: memoryview, stubs: Collection[str]
+    ) -> None:
+        """Append the leader's `records` with their log `data`. Nothing changes if they are invalid."""
+        _refuse_unless_continuing(run, records)
+        unarchived = [record for record in records if record.attempt_id not in stubs]
         if sum(record.kept for record in unarchived) != len(data):
             raise PistageError(
                 Code.INVALID, f"run {run.directory.name}: its records do not match the amount of log data sent"
             )
         for key, _start, length in run_index.spans(unarchived):
-            _write_all(self._file(stream_path(run.directory, key)), data[:length])
+            _write_all(self._files.open(stream_path(run.directory, key)), data[:length])
             data = data[length:]
-        for record in fresh:
+        for record in records:
             run.write(record)
 
     def _truncate(self, run: OpenRun, count: int) -> OpenRun:
@@ -372,7 +348,7 @@ class OutputWriter:
         """
         directory = self._directory / run_id
         plain = directory / attempt_id
-        self._close_below(plain)
+        self._files.close_below(plain)
         try:
             if file_stamps(plain) != seen:
                 return False
@@ -405,21 +381,25 @@ class OutputWriter:
 
     # --- files --------------------------------------------------------------------------------------------------
 
-    def _durably(self, touched: dict[str, OpenRun], work: Callable[[], T]) -> T:
-        """Run `work` and make its writes durable. If the disk is full or `work` raises PistageError, discard them."""
+    @contextmanager
+    def _transaction(self) -> Iterator[dict[str, OpenRun]]:
+        """Make the writes of a `with` block durable together. On an OSError or PistageError, discard them.
+
+        The block must add each run that it writes to, by id, to the dict that this yields.
+        """
+        changed_runs: dict[str, OpenRun] = {}
         try:
             self._refuse_unless_space()
-            result = work()
-            self._make_durable(touched.values())
+            yield changed_runs
+            self._make_durable(changed_runs.values())
         except OSError as error:
-            for run_id in touched:  # reopening the run truncates data that is not in its index
+            for run_id in changed_runs:  # reopening the run truncates data that is not in its index
                 self.close_run(run_id)
             raise _full_or_fatal(error) from None
         except PistageError:
-            for run_id in touched:
+            for run_id in changed_runs:
                 self.close_run(run_id)
             raise
-        return result
 
     def _refuse_deposed(self, term: int) -> None:
         if term < self.term:
@@ -439,7 +419,7 @@ class OutputWriter:
             for key in keys:
                 paths.add(stream_path(run.directory, key))
         # Skip files that are not open: they were synced when they were closed, or their attempt has only a stub.
-        self._sync([self._files[path] for path in paths if path in self._files])
+        self._sync(self._files.descriptors_of(paths))
         for run in written:
             _write_all(run.index_fd, memoryview(b"".join(run_index.pack(record) for record in run.unwritten)))
         self._sync([run.index_fd for run in written])
@@ -478,65 +458,40 @@ class OutputWriter:
         self._runs[run_id] = run
         return run
 
-    def _file(self, path: Path) -> int:
-        """Return a descriptor for appending to a stream's file, whose path is RUN/ATTEMPT/FILE."""
-        if path in self._files:
-            self._files.move_to_end(path)
-            return self._files[path]
-        while len(self._files) >= _FILES_OPEN:
-            _, fd = self._files.popitem(last=False)
-            platforms.sync_data(fd)
-            os.close(fd)
-        attempt_directory = path.parent
-        run_directory = attempt_directory.parent
-        self._unseal(run_directory, attempt_id=attempt_directory.name)
-        attempt_directory.mkdir(exist_ok=True)
-        fd = self._files[path] = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
-        sync_directory(attempt_directory)
-        sync_directory(run_directory)
-        return fd
-
-    def _unseal(self, directory: Path, attempt_id: str) -> None:
-        """Decompress an attempt's log files so that they can be appended to again.
-
-        This is needed in the rare case that a disconnected agent delivers more logs after they were compressed.
-        """
-        path = run_index.compacted_path(directory, attempt_id)
-        if path.exists():
-            expand_compacted(path, directory / attempt_id)
-        elif run_index.is_compacted(directory, attempt_id):  # without the compacted file, only a stub is left
-            raise PistageError(
-                Code.STORAGE, f"the logs of attempt {attempt_id} are in the archive and cannot be appended to"
-            )
-
     def close_run(self, run_id: str) -> None:
         """Close the files of a run. Its index is read again when the run is next opened."""
         run = self._runs.pop(run_id, None)
         if run is not None:
             os.close(run.index_fd)
-        self._close_below(self._directory / run_id)
+        self._files.close_below(self._directory / run_id)
 
     def has_open(self, run_id: str) -> bool:
         """Return whether the log writer has files open for a run, or has the run's state in memory.
 
         `close_run` releases both.
         """
-        return run_id in self._runs or bool(self._files and self._open_paths_below(self._directory / run_id))
-
-    def _close_below(self, directory: Path) -> None:
-        for path in self._open_paths_below(directory):
-            os.close(self._files.pop(path))
-
-    def _open_paths_below(self, directory: Path) -> list[Path]:
-        # Compare strings: `Path.parents` would create thousands of paths per finished run.
-        below = f"{directory}{os.sep}"
-        return [path for path in self._files if str(path).startswith(below)]
+        return run_id in self._runs or bool(self._files and self._files.paths_below(self._directory / run_id))
 
     def close(self) -> None:
         """Close every file."""
         for run_id in list(self._runs):
             self.close_run(run_id)
         self._syncers.shutdown()
+
+
+def _refuse_unless_continuing(run: OpenRun, records: Sequence[FrameRecord]) -> None:
+    """Raise PistageError unless each record is well-formed, continues its stream, and does not lower the term."""
+    streams: dict[StreamKey, Stream] = {}  # copies, so that `run` does not change
+    term = run.term
+    for record in records:
+        if record.key not in streams:
+            streams[record.key] = replace(run.stream(record.key))
+        stream = streams[record.key]
+        is_valid = record.is_sound and record.term >= term and (record.is_barrier or stream.is_followed_by(record))
+        if not is_valid:
+            raise PistageError(Code.INVALID, f"run {run.directory.name}: a record does not follow the one before it")
+        stream.add(record)
+        term = record.term
 
 
 def _write_all(fd: int, data: memoryview) -> None:

@@ -1,14 +1,17 @@
 """Computes the commit status of a run whose deployment is gated by a manual approval, or was superseded.
 
-A deployment for which approval has been requested is called a gate. As long as a gate and the tasks that depend on it
-have not run, the commit status ignores them, so a commit can pass without being deployed. If one of them fails, or is
-cancelled after it started, the status shows that result.
+A gate is a deployment for which approval has been requested. The commit status ignores three kinds of tasks that have
+not run, so a commit can pass without being deployed:
+
+1. A gate that still waits, and the tasks that depend on it.
+2. A gate that was called off, because it was denied or cancelled, and the tasks that were cancelled behind it.
+3. A deployment that a newer one has superseded, even if it needed no approval. This does not apply if a task that
+   depends on it was skipped as a result.
+
+A task that has failed, or was cancelled after it started, is never ignored.
 
 For example, with the tasks `test`, `deploy` and `smoke`, each of which needs the one before, the commit passes as soon
 as `test` has, while `deploy` still waits for approval.
-
-A deployment is superseded if a newer one took its place before it ran. It is ignored even if it needed no approval,
-unless a task that depends on it was skipped as a result. If it did need approval, it also counts as a gate.
 
 A "call" is a task that runs another pipeline, whose tasks it contains. A rollback is a run that deploys an earlier
 version to one environment again.
@@ -84,34 +87,28 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     `failed_before` names the tasks that already failed for this commit. These are never ignored, because a new wait for
     approval must not hide a failure.
     """
-    # `behind` has the gates and all tasks that depend on them. `called_off` is the part of those that a denied approval
-    # or a cancelled deployment affects.
-    behind, called_off = _behind_gates(tasks)
-    undecided = {task.name for task in tasks if _is_undecided(task)}
-    cancelled_unrun = {task.name for task in tasks if task.is_cancelled_unrun}
-    replaced = _replaced_alone(tasks)
-    # `unrun` has the tasks to ignore: those that still wait behind a gate, those cancelled behind a called-off gate,
-    # and superseded deployments.
-    unrun = behind & undecided
-    unrun |= called_off & cancelled_unrun
-    unrun |= replaced
+    gates = _gated_tasks(tasks)
+    replaced = _ignorable_superseded(tasks)
+    unrun = _ignorable_unrun(tasks, gates, replaced)
     counted = [task for task in tasks if task.name not in unrun or _is_among(task, failed_before)]
     if not all(State(task.state).is_terminal for task in counted):
         return None
     ignores_tasks = len(counted) < len(tasks)
+
     worst = _first_failed_or_cancelled(counted)
     if worst is not None:
         reason = ReasonCode.TASK_ENDED.of(task=worst.name, cause=Reason.load(worst.reason)).dump()
         return (State(worst.state), reason) if ignores_tasks else None  # otherwise the run's own state is right
-    is_rollback = any(task.is_rollback for task in tasks)
-    for task in counted:
-        if _hides_earlier_failure(task, failed_before, called_off, is_rollback=is_rollback):
-            return State.FAILED, f"task {task.name!r} has not passed in an earlier run"
+
+    skipped_failure = _first_skipped_failure(tasks, counted, failed_before, gates)
+    if skipped_failure is not None:
+        return State.FAILED, f"task {skipped_failure.name!r} has not passed in an earlier run"
+
     # A commit must not pass just because all of its tasks wait for approval, so a task outside the gates must have
     # passed. That is not required if the only ignored tasks are superseded deployments.
-    has_proof = any(_has_passed(task) for task in tasks if task.name not in behind)
+    has_passed_outside_gates = any(_has_passed(task) for task in tasks if task.name not in gates.behind)
     ignores_only_superseded = unrun == replaced
-    if ignores_tasks and (has_proof or ignores_only_superseded):
+    if ignores_tasks and (has_passed_outside_gates or ignores_only_superseded):
         return State.SUCCEEDED, ""
     return None
 
@@ -125,36 +122,47 @@ def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -
     return [task.name for task in tasks if _counts_as_failed(task, failed_before)]
 
 
-def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
-    """Find the tasks of a run that depend on the manual approval of a deployment.
+class _GatedTasks(NamedTuple):
+    """The names of the tasks that a run's gates hold back."""
 
-    Return two sets of task names:
-    - the deployments that need approval, and all tasks that depend on them;
-    - those of them that were called off (see `is_called_off`), again with all tasks that depend on them.
+    behind: set[str]  # the gates, and all tasks that depend on them
+    called_off: set[str]  # those of them that are called off (`is_called_off`), and all tasks that depend on these
 
-    A deployment is included only once it has requested approval or was superseded. Before that, the environment's rule
-    may still forbid the deployment.
-    """
+
+def _gated_tasks(tasks: Sequence[CheckedTask]) -> _GatedTasks:
     gates = {task.name for task in tasks if _is_gate(task)}
     needs = _needs_of(tasks) if gates else {}
     behind = gates | dependents_of(gates, needs)
     called_off = {task.name for task in tasks if task.name in behind and task.is_called_off}
-    return behind, called_off | dependents_of(called_off, needs)
+    return _GatedTasks(behind=behind, called_off=called_off | dependents_of(called_off, needs))
 
 
-def _hides_earlier_failure(
-    task: CheckedTask, failed_before: Collection[str], called_off: Collection[str], *, is_rollback: bool
-) -> bool:
-    """Return whether a task failed in an earlier run of the commit, and this run has merely skipped it.
+def _ignorable_unrun(tasks: Sequence[CheckedTask], gates: _GatedTasks, replaced: set[str]) -> set[str]:
+    """Return the names of the tasks that have not run, and that the commit status may ignore."""
+    behind, called_off = gates
+    unrun = behind & {task.name for task in tasks if _is_undecided(task)}  # they still wait
+    unrun |= called_off & {task.name for task in tasks if task.is_cancelled_unrun}  # they will never run
+    unrun |= replaced  # a newer deployment runs instead
+    return unrun
+
+
+def _first_skipped_failure(
+    tasks: Sequence[CheckedTask], counted: Sequence[CheckedTask], failed_before: Collection[str], gates: _GatedTasks
+) -> CheckedTask | None:
+    """Return the first of `counted` that failed in an earlier run of the commit, and that this run has merely skipped.
 
     That happens in a rollback, which skips the other environments, and behind a gate that was called off. The earlier
     failure must then still fail the commit.
     """
-    skips_failure = task.state == State.SKIPPED and _is_among(task, failed_before)
-    return skips_failure and (is_rollback or task.name in called_off)
+    is_rollback = any(task.is_rollback for task in tasks)
+    for task in counted:
+        skips_failure = task.state == State.SKIPPED and _is_among(task, failed_before)
+        if skips_failure and (is_rollback or task.name in gates.called_off):
+            return task
+    return None
 
 
-def _replaced_alone(tasks: Sequence[CheckedTask]) -> set[str]:
+def _ignorable_superseded(tasks: Sequence[CheckedTask]) -> set[str]:
     """Return the superseded deployments that may be ignored, and the cancelled calls that contain them.
 
     The result is empty if a task that depends on a superseded deployment was skipped, because that task then never
@@ -204,6 +212,10 @@ def _counts_as_failed(task: CheckedTask, failed_before: Collection[str]) -> bool
 
 
 def _is_gate(task: CheckedTask) -> bool:
+    """Return whether a deployment that needs approval has requested it, or was superseded.
+
+    Before that, the environment's rule may still forbid the deployment, so it must not be ignored.
+    """
     return task.is_gated and bool(task.approval or task.is_superseded)
 
 

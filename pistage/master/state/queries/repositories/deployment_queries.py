@@ -6,16 +6,12 @@ deployments run one at a time. The leader must decide about a deployment in two 
 1. It is marked `is_stale`: it has just become ready, or its environment has changed since the last decision.
 2. It is queued and can take the lock ("has its turn").
 
-- The column `age` is a sequence number, not a duration: higher is newer. It is the deployment's id, except that a retry
-  keeps the `age` of the original deployment.
-- The column `begun` numbers the deployments in the order in which they took the lock. It is NULL for those that never
-  did. `begun_at` is the time at which they took it.
-- A preview is a temporary environment for a pull request. A retirement is a deployment that takes an environment down.
-- An environment's scope is the repository that owns it, or `SHARED`.
+Two columns of `deployment` give an order. `age` is the order of creation, in which higher is newer. It is the
+deployment's id, except that a retry keeps the `age` of its original. `begun` is the order of taking the lock, and is
+NULL for a deployment that never took it.
 
-`HERE` selects the deployments to one environment, and `NAMED` selects the environment itself. In both, ?1 is the
-project, ?2 the environment's name and ?3 its scope. `OF_DEPLOYMENT` joins a deployment to its environment. `SCOPES`
-lists the scopes that have an environment of a given name. A unary `+` keeps SQLite from using an index on that column.
+An environment's key is its project, its name and its scope, which is the repository that owns it or `SHARED`. The SQL
+condition `HERE` selects the deployments to an environment, and `NAMED` its own row. Both take the key as ?1 to ?3.
 """
 
 from __future__ import annotations
@@ -28,47 +24,43 @@ from pistage.core.commands import versions
 from pistage.core.machine import meta
 from pistage.core.machine.deployment_tests import IS_BEING_TESTED
 from pistage.core.machine.deployments.conditions import IS_BY_PERSON, PAUSES
-from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT, SCOPES, EnvironmentKey
+from pistage.core.machine.environment_scopes import HERE, NAMED, SCOPES, EnvironmentKey
 from pistage.core.machine.repositories.environments import WAITS_FOR_SLOT
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, PullRequest
-from pistage.core.repositories.environments import PREVIEWS, SHARED, EnvironmentRule
-from pistage.core.repositories.ref_rules import ref_text
+from pistage.core.repositories.environments import SHARED, EnvironmentRule
 from pistage.core.repositories.releases import OrderedDeployment as OrderedDeployment  # noqa: PLC0414 - a public name here
 from pistage.core.repositories.releases import since_retirement
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.repositories import preview_queries
 from pistage.value import Frozen, replace
 
 _AT_ONCE: Final = 20  # deployments decided per Raft command; each decision may skip thousands of tasks
-_OF_TURN: Final = """
+
+# The next five conditions are about a queued deployment with the alias `turn`.
+_SAME_ENVIRONMENT: Final = """
 deployment.project = turn.project AND deployment.environment = turn.environment AND deployment.scope = turn.scope
 """
-# SQL expression: whether the queued deployment with the alias `turn` can take its environment's lock. `_OF_TURN`
-# selects the deployments to the same environment. There are three conditions:
-#
-# - No running deployment holds the lock. There is one exception, which prevents a deadlock: the lock's holder is
-#   ignored if its run (`run`) waits for a slot that the run of the queued deployment (`own`) occupies. A slot is a
-#   place within the limit of a concurrency group, a queue or a project.
-# - No deployment to the environment is being tested. Its tests are later tasks of its run, which keep the lock so that
-#   they do not run against another deployment.
-# - Nothing pauses the deployment. A freeze, a rollback, a lost deployment or a restore from backup can each pause an
-#   environment. `PAUSES` gives those that apply as a string, such as 'freeze rollback ', or ''. A restore alone does
-#   not count here, because the leader's decision then asks an admin to confirm the deployment.
-_HAS_TURN: Final = f"""
-turn.state = 'queued' AND NOT EXISTS (
+# To prevent a deadlock, the lock's holder does not count if its `run` waits for a slot that the run of `turn` occupies.
+_LOCK_IS_FREE: Final = f"""NOT EXISTS (
   SELECT 1 FROM deployment JOIN run ON run.id = deployment.run_id JOIN run AS own ON own.id = turn.run_id
-  WHERE deployment.state = 'running' AND {_OF_TURN} AND NOT {WAITS_FOR_SLOT})
-AND NOT EXISTS (SELECT 1 FROM deployment INDEXED BY deployment_tested WHERE {_OF_TURN} AND {IS_BEING_TESTED})
-AND (SELECT {PAUSES} FROM deployment WHERE id = turn.id) IN ('', 'restore ')
-"""
+  WHERE deployment.state = 'running' AND {_SAME_ENVIRONMENT} AND NOT {WAITS_FOR_SLOT})"""
+# The later tasks that test a deployment keep its lock, so that they do not run against another deployment.
+_NO_TESTS_RUN: Final = f"""NOT EXISTS (
+  SELECT 1 FROM deployment INDEXED BY deployment_tested WHERE {_SAME_ENVIRONMENT} AND {IS_BEING_TESTED})"""
+# `PAUSES` is a string such as 'freeze rollback '. The pause after a restore does not count, because the leader's
+# decision then asks an admin to confirm the deployment.
+_IS_NOT_PAUSED: Final = f"(SELECT {PAUSES} FROM deployment WHERE id = turn.id) IN ('', 'restore ')"
+_HAS_TURN: Final = f"turn.state = 'queued' AND {_LOCK_IS_FREE} AND {_NO_TESTS_RUN} AND {_IS_NOT_PAUSED}"
+
 _DUE: Final = f"""
 SELECT project, environment, scope FROM deployment WHERE is_stale
 UNION SELECT project, environment, scope FROM deployment AS turn WHERE {_HAS_TURN}
 """
-# The columns from which `_ordered` builds an `OrderedDeployment`: the facts for comparing it with other deployments.
-_ORDERED: Final = """
+# The columns of an `OrderedDeployment`: the facts for comparing a deployment with others.
+_ORDERED_COLUMNS: Final = """
 pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at, ref, task,
 release, contents, watched_contents, deployment.state, run_id, position, is_retirement, is_untested
 """
@@ -76,30 +68,31 @@ release, contents, watched_contents, deployment.state, run_id, position, is_reti
 # different tasks may deploy different parts. The groups are ordered by their newest deployment, oldest first. Within a
 # group, the newest deployment goes first.
 _NEXT_FIRST: Final = "is_rollback DESC, MAX(age) OVER (PARTITION BY pipeline, task), age DESC"
-# Selects the deployments to decide in the environment (?1 project, ?2 name, ?3 scope). `DeploymentCase` explains the
-# columns.
-#
-# - The first SELECT inside `IN` finds all stale deployments.
-# - The second SELECT finds the deployments that have their turn, and keeps the first in the order `_NEXT_FIRST`.
-# - `asked_at` is the creation time of the first deployment in the chain of retries, whose id is `age`. If that
-#   deployment was removed, `<=` finds the closest deployment before it.
-# - `problem` is set if the leader's last attempt to decide failed. Those deployments sort last.
+# The id of the deployment that gets the lock next, among those that have their turn and are not stale.
+_NEXT_IN_TURN: Final = f"""
+SELECT id FROM deployment AS turn WHERE (project, environment, scope) = (?1, ?2, ?3) AND NOT is_stale AND {_HAS_TURN}
+ORDER BY {_NEXT_FIRST}, id LIMIT 1
+"""
+# The creation time of the first deployment in a chain of retries, whose id is `age`. If that deployment was removed,
+# `<=` finds the closest one before it.
+_ASKED_AT: Final = """
+SELECT created_at FROM deployment AS first WHERE first.id <= deployment.age ORDER BY id DESC LIMIT 1
+"""
+# Selects the deployments to decide in one environment; see `DeploymentCase`. Those on which the leader has failed to
+# decide before, and which therefore have a `problem`, come last.
 _CASES: Final = f"""
-SELECT {_ORDERED}, problem, deployment.repository_id, run.is_untrusted, run.git_event,
+SELECT {_ORDERED_COLUMNS}, problem, deployment.repository_id, run.is_untrusted, run.git_event,
   {IS_BY_PERSON} AS is_by_person, {meta.COMMAND_VERSION} >= {versions.PAUSES_SINCE} AS has_pauses,
-  (SELECT created_at FROM deployment AS first WHERE first.id <= deployment.age ORDER BY id DESC LIMIT 1) AS asked_at,
+  ({_ASKED_AT}) AS asked_at,
   (SELECT commit_id FROM head WHERE (repository_id, ref) = (deployment.repository_id, deployment.ref)) AS head
 FROM deployment JOIN run ON run.id = run_id WHERE deployment.id IN (
-  SELECT id FROM deployment WHERE is_stale AND {HERE}
-  UNION ALL SELECT id FROM (
-    SELECT id FROM deployment AS turn WHERE (project, environment, scope) = (?1, ?2, ?3)
-    AND NOT is_stale AND {_HAS_TURN}
-    ORDER BY {_NEXT_FIRST}, id LIMIT 1))
+  SELECT id FROM deployment WHERE is_stale AND {HERE} UNION ALL SELECT id FROM ({_NEXT_IN_TURN}))
 ORDER BY problem != '', {_NEXT_FIRST}, deployment.id LIMIT {_AT_ONCE}
 """
+
 # Selects the ?4 most recently started deployments, and the successes that are exempt from retention (`is_kept`).
 _HISTORY: Final = f"""
-SELECT {_ORDERED} FROM deployment WHERE id IN (
+SELECT {_ORDERED_COLUMNS} FROM deployment WHERE id IN (
   SELECT id FROM (
     SELECT id FROM deployment WHERE {HERE} AND begun IS NOT NULL ORDER BY begun DESC LIMIT ?4)
   UNION ALL SELECT id FROM deployment WHERE {HERE} AND is_kept)
@@ -107,7 +100,7 @@ ORDER BY begun DESC
 """
 # Selects an environment's fence, its rule, and the name of its home repository (see `DeploymentCase.home`). The name
 # comes from the deployment history so that it survives the repository's removal, which must not let other repositories
-# deploy there.
+# deploy there. The unary `+` keeps SQLite from using an index on that column.
 _ENVIRONMENT: Final = f"""
 SELECT fence, rule, (
   SELECT repository FROM deployment WHERE {HERE} AND +repository_id = home_id ORDER BY id DESC LIMIT 1)
@@ -122,53 +115,7 @@ SELECT task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.mat
 FROM task LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ?1 AND ?2 IN (task.position, task.leg_of) AND task.legs_max IS NULL ORDER BY task.name
 """
-# Closing a pull request starts a run that retires its preview environment. This query selects a ref that still uses the
-# environment. The table `head` has one row for each existing branch, tag and open pull request.
-#
-#   ?1  the id of the retiring run. `own` is this run, with its pull request's source `branch` and target `base`.
-#   ?2  the ref of the environment's latest deployment, or ''
-#   ?3  the environment's name
-#   ?4  the environment's scope
-#
-# The outer WHERE has three alternatives. In order, they select:
-#
-# - The closed pull request itself, if it was reopened. The JOIN requires that it has the same base as before.
-# - The ref ?2, unless that is the source branch of the closed pull request.
-# - Another pull request from the same source branch. It counts only if it or the branch has deployed to this
-#   environment, because pull request 7 may use `review/7` while pull request 8 uses `review/8`.
-#
-# If a person started the retiring run through the API, `own` is empty. The query then finds no ref.
-_REF_STILL_USING: Final = """
-SELECT head.ref FROM (
-  SELECT project, repository_id, git_ref, json_extract(plan, '$.git.pull_request.branch') AS branch,
-    json_extract(plan, '$.git.pull_request.base') AS base
-  FROM run WHERE id = ?1 AND json_extract(started_by, '$.kind') IS NOT 'api'
-) AS own JOIN head ON head.repository_id = own.repository_id
-  AND (head.ref != own.git_ref OR json_extract(head.pull_request, '$.base') = own.base)
-WHERE head.ref = own.git_ref
-  OR head.ref = ?2 AND head.ref != 'refs/heads/' || own.branch
-  OR json_extract(head.pull_request, '$.branch') = own.branch
-     AND json_extract(head.pull_request, '$.is_fork') IS 0
-     AND EXISTS (SELECT 1 FROM deployment WHERE (project, environment, scope) = (own.project, ?3, ?4)
-                 AND +deployment.ref IN (head.ref, 'refs/heads/' || own.branch))
-ORDER BY head.ref LIMIT 1
-"""
-# Selects each preview environment whose most recently started deployment (`last`) belongs to a pull request and did not
-# retire it. The parameters are the project, the repository's id, and a prefix of the deployment's ref. CROSS JOIN makes
-# SQLite read the tables in the written order.
-_LIVE_PREVIEWS: Final = f"""
-SELECT environment, json_extract(plan, '$.git.pull_request') AS about FROM environment
-CROSS JOIN deployment AS last ON last.id = (
-  SELECT id FROM deployment WHERE {OF_DEPLOYMENT} AND begun IS NOT NULL ORDER BY begun DESC LIMIT 1)
-CROSS JOIN run ON run.id = run_id
-WHERE environment.project = ? AND environment.name GLOB '{PREVIEWS}*'
-  AND last.repository_id = ?
-  AND NOT (is_retirement AND last.state = 'succeeded')
-  AND run.pull_request IS NOT NULL
-  AND last.ref GLOB ? || '*'
-ORDER BY environment
-"""
-_HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 'refs/heads/' || ?"
+_BRANCH_HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 'refs/heads/' || ?"
 
 
 class DeploymentCase(Frozen):
@@ -216,7 +163,7 @@ async def key_in(snapshot: Snapshot, project: str, name: str, scope: str | None)
 
 async def load_history(snapshot: Snapshot, key: EnvironmentKey) -> tuple[OrderedDeployment, ...]:
     """Load the recent deployments that started in an environment, and those of its retained releases, latest first."""
-    return tuple(map(_ordered, await snapshot.rows(_HISTORY, (*key, limits.DEPLOYMENTS_KEPT))))
+    return tuple(map(_ordered_deployment_of, await snapshot.rows(_HISTORY, (*key, limits.DEPLOYMENTS_KEPT))))
 
 
 async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | None = None) -> list[DeploymentCase]:
@@ -229,19 +176,17 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
     fence, rule, home = await snapshot.row(_ENVIRONMENT, key) or _NEW_ENVIRONMENT
     history = await load_history(snapshot, key)
     begun = history[: limits.DEPLOYMENTS_KEPT]  # beyond these, the history has gaps: only retained releases remain
-    # The history may lack deployments for two reasons: a backup was restored, or the history was cut off at the limit.
-    # Each reason gives a time before which deployments are unknown. The time is 0 if the reason does not apply.
-    (restored_at,) = await snapshot.row("SELECT value FROM meta WHERE key = ?", (meta.RESTORED_AT,)) or (0,)
+    restored_at = await _restored_at(snapshot)
     is_cut_off = len(begun) == limits.DEPLOYMENTS_KEPT
-    complete_since = begun[-1].begun_at if is_cut_off else 0
+    cut_off_at = begun[-1].begun_at if is_cut_off else 0
     cases = []
     for row in await snapshot.rows(_CASES, key):
         stored = await repository_of(snapshot, row["repository_id"])
-        default_head = await snapshot.row(_HEAD, (stored.id, stored.default_branch)) if stored else None
+        default_head = await snapshot.row(_BRANCH_HEAD, (stored.id, stored.default_branch)) if stored else None
         case = DeploymentCase(
             run_id=row["run_id"],
             position=row["position"],
-            own=_ordered(row),
+            own=_ordered_deployment_of(row),
             has_problem=bool(row["problem"]),
             is_untrusted=bool(row["is_untrusted"]),
             repository_id=row["repository_id"],
@@ -254,7 +199,7 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
             rule=codec.from_json(EnvironmentRule, rule),
             home=home,
             begun=begun,
-            known_since=max(int(restored_at), complete_since),
+            known_since=max(restored_at, cut_off_at),
             scope=key.scope,
             is_by_person=bool(row["is_by_person"]),
             head=row["head"],
@@ -278,8 +223,7 @@ async def live_previews(snapshot: Snapshot, project: str, repository_id: str, re
 
     `refs` is the prefix of the refs whose runs count.
     """
-    rows = await snapshot.rows(_LIVE_PREVIEWS, (project, repository_id, refs))
-    return {name: codec.from_json(PullRequest, about) for name, about in rows}
+    return await preview_queries.load_live_previews(snapshot, project, repository_id, refs)
 
 
 async def jobs_of(snapshot: Snapshot, case: DeploymentCase) -> list[Row]:
@@ -293,21 +237,26 @@ async def repository_of(snapshot: Snapshot, repository_id: str | None) -> Stored
     return None if row is None else StoredRepository.of(tuple(row))
 
 
+async def _restored_at(snapshot: Snapshot) -> int:
+    """Return when the cluster was restored from a backup, which may lack deployments, or 0 if it never was."""
+    (restored_at,) = await snapshot.row("SELECT value FROM meta WHERE key = ?", (meta.RESTORED_AT,)) or (0,)
+    return int(restored_at)
+
+
 async def _still_used_by(snapshot: Snapshot, case: DeploymentCase) -> str:
     """Name who still uses an environment that a closed pull request is about to retire. Return "" if nobody does.
 
     Look at the latest deployment since the environment was last retired. If it came from another repository or from
-    the default branch, return its title. Otherwise return the ref that `_REF_STILL_USING` finds.
+    the default branch, return its title. Otherwise look for a ref that still uses it.
     """
     last = next(iter(since_retirement(case.begun)), None)
     if last is not None and (last.repository != case.own.repository or last.ref == BRANCHES + case.default_branch):
         return last.title
     last_deployed_ref = "" if last is None else last.ref
-    row = await snapshot.row(_REF_STILL_USING, (case.run_id, last_deployed_ref, case.environment, case.scope))
-    return "" if row is None else ref_text(row["ref"])
+    return await preview_queries.ref_still_using(snapshot, case.run_id, last_deployed_ref, case.environment, case.scope)
 
 
-def _ordered(row: Row) -> OrderedDeployment:
+def _ordered_deployment_of(row: Row) -> OrderedDeployment:
     commit = row["commit_id"] or ""
     title = f"{row['pipeline']}#{row['number']}"
     if commit:

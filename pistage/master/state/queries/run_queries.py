@@ -25,36 +25,23 @@ from pistage.api_types.common import RunCaption
 from pistage.api_types.shells import Debugged
 from pistage.core import codec, ids, limits
 from pistage.core.debug_marks import mark_in
-from pistage.core.machine.deployments import IS_REPLACED
 from pistage.core.machine.history.compaction import TASK_COUNTS
 from pistage.core.machine.history.details import PACKED_SOURCE, text_of
-from pistage.core.machine.repository_runs import IS_REMOTE
-from pistage.core.machine.runs.calls import CALL_NAME
-from pistage.core.machine.runs.matrix import MATRIX_NAME
 from pistage.core.model import State
 from pistage.core.notices import Notify
 from pistage.core.partial_retry import RetryCandidate
-from pistage.core.plans.build_storage import IMAGE_ARTIFACT
-from pistage.core.plans.calls import calls_around
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries.file_queries import removed_artifacts
+from pistage.master.state.queries import run_references
 from pistage.master.state.queries.history_queries import reads_details
-from pistage.master.state.queries.image_queries import may_name_images
+from pistage.master.state.queries.retry_candidates import load_retry_candidates
 from pistage.master.state.timestamps import local_rfc3339, rfc3339
 from pistage.value import Frozen, replace
 
-
-def debugged_view(column: str | None) -> Debugged | None:
-    """Convert a run's `debugged` column, which records who opened a debug shell and where, to its JSON form.
-
-    Return None if the run was not debugged.
-    """
-    mark = mark_in(column)
-    return None if mark is None else {"by": list(mark.by), "at": rfc3339(mark.at), "run": mark.run, "task": mark.task}
-
+_NAMED_MAX = 20  # the most tasks that an error message lists
+_ID = re.compile(r"\b[0-9a-z]{26}\b")  # a word that may be a run id
 
 #: The `run` columns that `caption_view` reads.
 #: - `nominal` is the scheduled time, or NULL if the run has none.
@@ -66,372 +53,6 @@ run.caption, run.nominal, COALESCE(run.timezone, (
   SELECT IIF(json_valid(spec), json_extract(spec, '$.timezone'), NULL) FROM schedule WHERE schedule.id = run.schedule_id
 )) AS timezone,
 CASE WHEN run.is_backfill AND json_valid(run.plan) THEN json_extract(run.plan, '$.scheduled.at') END AS old_day"""
-
-
-def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
-    """Convert a run's caption (its title, parameters and scheduled time) to JSON form.
-
-    `fallback` is used if the run has no stored caption.
-    """
-    stored: Caption | None = codec.from_json_or_none(Caption, row["caption"]) if row["caption"] else None
-    caption = stored or fallback or Caption()
-    return {
-        "title": caption.title,
-        "parameters": dict(caption.parameters),
-        "parameters_left_out": caption.parameters_left_out,
-        "scheduled_at": row["old_day"] if row["nominal"] is None else local_rfc3339(row["nominal"], row["timezone"]),
-    }
-
-
-async def earlier_request(
-    snapshot: Snapshot, key: str, digests: Sequence[str], now: int
-) -> list[tuple[str, int]] | None:
-    """Detect a retried submission, and return the runs that the original request created.
-
-    A retry has the same Idempotency-Key (`key`) and the same body as a recent request. The body counts as the same if
-    the stored digest is one of `digests`. One body has several digests, because it may be stored as a keyed hash.
-
-    Return the id and number of each run, or None if the request is not a retry.
-    """
-    runs = await snapshot.value(
-        "SELECT runs FROM request WHERE key = ? AND sha256 IN (SELECT value FROM json_each(?)) AND at >= ?",
-        (key, json.dumps(digests), now - limits.IDEMPOTENCY_KEPT_MS),
-    )
-    return None if runs is None else [(run_id, number) for run_id, number in json.loads(runs)]
-
-
-@reads_details
-async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
-    """Return a run's complete plan, assembled from the `run` and `task` tables."""
-    # The only tasks in the `plan` column are the templates that a call copies for each of its items.
-    stored: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
-    # The other tasks are in the `task` table. Leave out those that the run has generated: matrix jobs, and the copies
-    # of the templates, which have a nonzero `item`.
-    specs = await snapshot.rows(
-        "SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL"
-        " AND (call_of IS NULL OR COALESCE(json_extract(spec, '$.item'), 0) = 0) ORDER BY position",
-        (run_id,),
-    )
-    tasks = [codec.from_json(Task, spec) for (spec,) in specs]
-    return replace(stored, tasks=(*tasks, *stored.tasks))
-
-
-@reads_details
-async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
-    """Load a run's plan, omitting all tasks except the one called `name`.
-
-    If `name` is a matrix job, the plan contains the matrix task that the job was expanded from.
-    """
-    stored: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
-    # ?1 is the run's id, and ?2 the task's name. For a matrix job, `leg_of` is the position of its matrix task.
-    specs = await snapshot.rows(
-        "SELECT spec FROM task WHERE run_id = ?1"
-        " AND position = (SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ?1 AND name = ?2)",
-        (run_id, name),
-    )
-    return replace(stored, tasks=tuple(codec.from_json(Task, spec) for (spec,) in specs))
-
-
-#: An artifact that a task takes as input: the name of the task that it comes from, and the name of the artifact.
-_Input = tuple[str, str]
-_BUILT_IMAGE: Final = ""  # in an `_Input`, the artifact name that stands for any image that the task has built
-_SKIPPED_BY_PLAN: Final = 1  # a value of the column `is_skip_planned`; 2 means that the task was skipped at run time
-
-
-class RunToRetry(Frozen):
-    """A run's state and tasks, from which `core.partial_retry` decides which tasks to run again."""
-
-    title: str
-    state: str
-    tasks: tuple[RetryCandidate, ...]
-    rollback_task: str = ""  # if the run is a rollback, the task that deploys
-
-
-@reads_details
-async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
-    """Load the state and tasks of a run to be retried. The run must exist."""
-    [run] = await snapshot.rows("SELECT name, number, state FROM run WHERE id = ?", (run_id,))
-    # - `gang` identifies a group of tasks that must run on one agent.
-    # - `leg_of` and `called_by` are the names, not the positions, of the task's matrix and call.
-    # - `is_replaced` means that a later deployment to the same environment has replaced that of the task.
-    # - `files` lists the artifacts that the task takes. It is NULL for a matrix job without a plan (`spec`) of its own.
-    rows = await snapshot.rows(
-        f"SELECT name, state, needs, gang, is_skip_planned, {MATRIX_NAME} AS leg_of, {IS_REPLACED} AS is_replaced,"
-        f" {CALL_NAME} AS called_by,"
-        " json_extract(NULLIF(spec, ''), '$.files') AS files FROM task WHERE run_id = ? ORDER BY position",
-        (run_id,),
-    )
-    parents = {row["name"]: row["leg_of"] or row["called_by"] for row in rows}
-    producers = await _producers_of_deleted_inputs(snapshot, run_id, parents)
-    has_deleted_images = any(artifact == _BUILT_IMAGE for _, artifact in producers)
-    images = await _image_inputs(snapshot, run_id) if has_deleted_images else {}
-    tasks = tuple(_retry_candidate(row, images.get(row["name"], ()), producers) for row in rows)
-    rollback = await snapshot.row("SELECT task FROM deployment WHERE run_id = ? AND is_rollback", (run_id,))
-    rollback_task = "" if rollback is None else rollback["task"]
-    title = f"{run['name']}#{run['number']}"
-    return RunToRetry(title=title, state=run["state"], tasks=tasks, rollback_task=rollback_task)
-
-
-def _retry_candidate(row: Row, images: Sequence[_Input], producers: dict[_Input, list[str]]) -> RetryCandidate:
-    """Convert a task's row. `images` are the built images that the task may use.
-
-    `producers` maps each deleted input of the run to the tasks that produced it.
-    """
-    inputs = (*_files_in(row["files"]), *images)
-    producers_of_deleted = tuple(producer for needed in inputs for producer in producers.get(needed, ()))
-    return RetryCandidate(
-        name=row["name"],
-        state=State(row["state"]),
-        needs=tuple(json.loads(row["needs"])),
-        gang=row["gang"],
-        leg_of=row["leg_of"],
-        called_by=row["called_by"],
-        is_skip_planned=row["is_skip_planned"] == _SKIPPED_BY_PLAN,
-        lacks_files_of=producers_of_deleted,
-        is_replaced=bool(row["is_replaced"]),
-    )
-
-
-async def _producers_of_deleted_inputs(
-    snapshot: Snapshot, run_id: str, parents: dict[str, str | None]
-) -> dict[_Input, list[str]]:
-    """Map each input that refers to a deleted artifact to the tasks that produced that artifact.
-
-    For example, if the matrix job `build:linux` produced the deleted artifact `dist`, then both
-    ("build:linux", "dist") and ("build", "dist") map to ["build:linux"]. `parents` maps each task to the matrix or
-    call that contains it.
-    """
-    producers: dict[_Input, list[str]] = {}
-    for task, artifact in await removed_artifacts(snapshot, run_id):
-        artifact_name = _BUILT_IMAGE if artifact.startswith(IMAGE_ARTIFACT) else artifact
-        enclosing = calls_around(task, parents)  # despite its name, this follows `parents` through matrices too
-        for source in (task, *enclosing):
-            producers.setdefault((source, artifact_name), []).append(task)
-    return producers
-
-
-@reads_details
-async def _image_inputs(snapshot: Snapshot, run_id: str) -> dict[str, list[_Input]]:
-    """Return the built images that each task may use, by task name.
-
-    A task may use the images of a dependency if it reads that dependency's outputs or artifacts.
-    """
-    rows = await snapshot.rows("SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL", (run_id,))
-    tasks = (codec.from_json(Task, spec) for (spec,) in rows)
-    inputs = {}
-    for task in tasks:
-        inputs[task.name] = [(need, _BUILT_IMAGE) for need in task.needs if may_name_images(task, need)]
-    return inputs
-
-
-def _files_in(text: str | None) -> list[_Input]:
-    """Return the task name and artifact name of each entry in the JSON of a task's `files`.
-
-    If the stored artifact name contains a `/`, only the part after the last `/` is returned.
-    """
-    return [(one["task"], one["artifact"].rpartition("/")[2]) for one in json.loads(text or "[]")]
-
-
-_NUMBERED = re.compile(r"(?P<name>.+)#(?P<number>\d{1,15})")
-_NAMED_MAX = 20  # the most runs or tasks that an error message lists
-_ID = re.compile(r"\b[0-9a-z]{26}\b")  # a word that may be a run id
-# The next two queries look up an id prefix, given as a range of ids. Two rows are enough to tell that it is ambiguous.
-# `_IN_PROJECT` omits remote runs if its last parameter is true.
-_BY_ID: Final = "SELECT id, project FROM run WHERE id >= ? AND id < ? ORDER BY id LIMIT 2"
-_IN_PROJECT: Final = f"""
-SELECT id, project FROM run WHERE project = ? AND id >= ? AND id < ? AND NOT (? AND {IS_REMOTE}) ORDER BY id LIMIT 2
-"""
-# In the next four queries, ?1 is the project, ?2 the pipeline name that the user typed, and ?3 a run number.
-# The pipelines of that name from working trees, such as `shop/CI` for `CI`.
-_OF_TREES: Final = "SELECT name FROM pipeline WHERE project = ?1 AND short_name = ?2"
-# All pipelines that the user can mean: the name itself, and those from working trees.
-_MEANT: Final = f"SELECT ?2 AS name UNION ALL {_OF_TREES}"
-# The run with that number in one of these pipelines. `CROSS JOIN` makes SQLite loop over the pipelines first.
-_BY_NUMBER: Final = f"""
-SELECT id, project, run.name, number, {IS_REMOTE} AS is_remote FROM ({_MEANT}) AS meant
-CROSS JOIN run ON project = ?1 AND run.name = meant.name AND number = ?3 LIMIT 1
-"""
-# The newest run of all these pipelines. Ids sort by time, so the subquery finds the newest run of each pipeline.
-_NEWEST: Final = f"""
-SELECT id, run.name, number, {IS_REMOTE} AS is_remote FROM ({_MEANT}) AS meant
-CROSS JOIN run ON id = (SELECT id FROM run WHERE project = ?1 AND name = meant.name ORDER BY id DESC LIMIT 1)
-ORDER BY id DESC LIMIT 1
-"""
-#: The pipeline names of a project that end with a suffix. The parameters are the project twice and the suffix twice.
-#: The recursion skips through the index from one name to the next, so the cost does not grow with the number of runs.
-#: `pipeline` is that recursion here, not the table of the same name.
-_ENDING_WITH: Final = """
-WITH RECURSIVE pipeline (name) AS (
-    SELECT min(name) FROM run WHERE project = ?
-    UNION ALL
-    SELECT (SELECT min(run.name) FROM run WHERE run.project = ? AND run.name > pipeline.name)
-    FROM pipeline WHERE pipeline.name IS NOT NULL
-)
-SELECT name FROM pipeline WHERE substr(name, -length(?)) = ? ORDER BY name
-"""
-
-
-async def matching_pipeline_names(snapshot: Snapshot, project: str, name: str) -> list[str]:
-    """Return `name` itself, and the full names of the pipelines with that name from local working trees.
-
-    For example, `CI` also matches `shop/CI`, which was run from the working tree `shop`.
-    """
-    return [name, *(one for (one,) in await snapshot.rows(_OF_TREES, (project, name)))]
-
-
-async def name_last_run(snapshot: Snapshot, project: str, name: str) -> str:
-    """Return the full name of the pipeline that ran last, among those to which `name` may refer.
-
-    For example, `CI` may refer to `shop/CI` (see `matching_pipeline_names`).
-    """
-    row = await snapshot.row(_NEWEST, (project, name))
-    return name if row is None else str(row["name"])
-
-
-async def resolve_run(snapshot: Snapshot, reference: str, project: str = "default") -> str:
-    """Resolve a run id, a unique id prefix or `name#42` to the id of a run in the project; see `find_run`."""
-    run_id, _project = await find_run(snapshot, reference, project)
-    return run_id
-
-
-async def find_run(
-    snapshot: Snapshot, reference: str, project: str, *, is_anywhere: bool = False, hides_remote: bool = False
-) -> tuple[str, str]:
-    """Resolve a run id, a unique id prefix or `name#42` to the run's id and project.
-
-    With `is_anywhere`, ids and prefixes also match runs of other projects. With `hides_remote`, the result and the
-    error are as if remote runs did not exist. Raise PistageError `not_found` if no run matches, or `conflict` if the
-    prefix is ambiguous.
-    """
-    if match := _NUMBERED.fullmatch(reference):
-        rows = await snapshot.rows(_BY_NUMBER, (project, match["name"], int(match["number"])))
-        if hides_remote:
-            rows = [row for row in rows if not row["is_remote"]]
-    elif reference and reference.isascii() and reference.isalnum():
-        between = (reference.lower(), reference.lower() + "~")  # `~` sorts after every character of an id
-        if is_anywhere:
-            rows = await snapshot.rows(_BY_ID, between)
-        else:
-            rows = await snapshot.rows(_IN_PROJECT, (project, *between, hides_remote))
-    else:
-        rows = []
-    if not rows:
-        raise await _no_run(snapshot, reference, project, hides_remote=hides_remote)
-    if len(rows) > 1:
-        raise PistageError(
-            Code.CONFLICT, f"{reference!r} is a prefix of the ids of several runs", hint="give more of the id"
-        )
-    return rows[0]["id"], rows[0]["project"]
-
-
-async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_remote: bool) -> PistageError:
-    """Build the `not_found` error for a run reference, such as `ci#42`, that matches no run.
-
-    The error suggests similar runs of the project as `candidates`.
-
-    The master never picks a candidate itself. If it did, a retried DELETE request would delete a second run.
-    """
-
-    def is_visible(run: Row) -> bool:
-        return not (hides_remote and run["is_remote"])
-
-    numbered = _NUMBERED.fullmatch(reference)  # None if the reference has no `#42`
-    name = numbered["name"] if numbered else reference
-    # If a pipeline has exactly this name, do not suggest pipelines whose names merely end with it, even if it has no
-    # run with that number.
-    newest = await snapshot.row(_NEWEST, (project, name))
-    if newest is not None and is_visible(newest):
-        pipelines = [name]
-    else:
-        suffix = f"/{name}"
-        pipelines = [one for (one,) in await snapshot.rows(_ENDING_WITH, (project, project, suffix, suffix))]
-    found: list[Row] = []
-    for pipeline in pipelines:
-        if numbered:
-            row = await snapshot.row(_BY_NUMBER, (project, pipeline, int(numbered["number"])))
-        else:
-            row = await snapshot.row(_NEWEST, (project, pipeline))
-        if row is not None and is_visible(row):
-            found.append(row)
-        # Remote runs do not count, because `_runs_to_suggest` drops them as soon as there is any other run.
-        has_enough_to_suggest = sum(not run["is_remote"] for run in found) > _NAMED_MAX
-        if has_enough_to_suggest:
-            break
-    return _error_suggesting(_runs_to_suggest(found), reference, project, is_numbered=numbered is not None)
-
-
-def _runs_to_suggest(found: list[Row]) -> list[Row]:
-    """Return the runs that are not remote, or the remote runs if there are no others.
-
-    A run from someone's working tree must not make the short name of a repository's pipeline ambiguous.
-    """
-    not_remote = [run for run in found if not run["is_remote"]]
-    return not_remote or found[: _NAMED_MAX + 1]  # the extra run makes the error's list end in "…"
-
-
-def _error_suggesting(suggested: list[Row], reference: str, project: str, *, is_numbered: bool) -> PistageError:
-    """Word the error of `_no_run`. `is_numbered` means that the reference has a run number, as in `ci#42`."""
-    candidates = [{"id": run["id"], "title": f"{run['name']}#{run['number']}"} for run in suggested]
-    if not candidates:
-        hint = f"pistage ps lists the runs of project {project}; --project selects another"
-        return PistageError(Code.NOT_FOUND, f"no run {reference!r}", hint=hint)
-    titles = ", ".join(one["title"] for one in candidates[:_NAMED_MAX])
-    if len(candidates) > _NAMED_MAX:
-        titles += ", …"
-    if len(candidates) > 1:
-        message = f"{reference!r} matches several runs"
-        hint = f"use one of {titles}"
-    else:
-        message = f"no run {reference!r}"
-        hint = f"did you mean {titles}?" if is_numbered else f"the newest run is {titles}"
-    return PistageError(Code.NOT_FOUND, message, hint=hint, details={"candidates": candidates})
-
-
-async def is_over(snapshot: Snapshot, run_id: str) -> bool:
-    """Return whether a run has finished. Raise PistageError `not_found` if it was deleted."""
-    state = await snapshot.value("SELECT state FROM run WHERE id = ?", (run_id,))
-    if state is None:
-        raise PistageError(Code.NOT_FOUND, f"run {run_id} was removed", hint="pistage ps lists the runs")
-    return State(state).is_terminal
-
-
-@reads_details
-async def refuse_unless_task(snapshot: Snapshot, run_id: str, task: str) -> None:
-    """Raise PistageError `not_found`, listing the run's tasks, unless the run has a task with this name."""
-    if await snapshot.row("SELECT 1 FROM task WHERE run_id = ? AND name = ?", (run_id, task)):
-        return
-    sql = "SELECT name FROM task WHERE run_id = ? ORDER BY position LIMIT ?"
-    known = [name for (name,) in await snapshot.rows(sql, (run_id, _NAMED_MAX + 1))]
-    more = ", …" if len(known) > _NAMED_MAX else ""
-    raise PistageError(
-        Code.NOT_FOUND,
-        f"the run has no task {task[:100]!r}",
-        hint=f"it has {', '.join(known[:_NAMED_MAX])}{more}",
-    )
-
-
-async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | None = None) -> Callable[[str], str]:
-    """Return a function that makes a message readable by replacing run ids with titles such as `name#42`.
-
-    The scheduler's messages need this, because it knows only ids. Pass all messages as `texts`, so that the titles can
-    be loaded in advance.
-
-    If `project` is given, only the ids of its runs are replaced. Use that for messages that quote a pipeline file,
-    which could contain the id of another project's run.
-    """
-    named = sorted({found for text in texts for found in _ID.findall(text) if ids.is_id(found)})
-    sql = "SELECT run.id, run.project, name, number FROM json_each(?) AS asked JOIN run ON run.id = asked.value"
-    rows = await snapshot.rows(sql, (json.dumps(named),)) if named else []
-    if project is not None:
-        rows = [row for row in rows if row["project"] == project]
-    titles = {row["id"]: f"{row['name']}#{row['number']}" for row in rows}
-
-    def with_titles(text: str) -> str:
-        return _ID.sub(lambda match: titles.get(match[0], match[0]), text) if titles else text
-
-    return with_titles
-
-
 #: SQL expression: whether `run` is waiting for a user, either for an approval or paused on a failure.
 AWAITS_PERSON: Final = """(run.finished_at IS NULL AND (
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND +approval.state = 'waiting')
@@ -473,6 +94,90 @@ RUN_HEAD: Final = f"""
 SELECT {RUN_COLUMNS}, {WARNINGS} AS warnings, {_REFUSAL}, {_PINS}, {_WITHHELD}, {_APPLIED_INDEX}
 FROM run WHERE id = ?
 """
+_RETRIES_AND_CANCELLATIONS: Final = """
+SELECT kind, at, fields FROM event
+WHERE run_id = ? AND kind IN ('task_retried', 'task_cancelling', 'run_cancelling') ORDER BY id
+"""
+_LAST_NOTIFY: Final = """
+SELECT CASE WHEN json_valid(plan) THEN json_extract(plan, '$.notify') END FROM run
+WHERE project = ? AND name = ? ORDER BY id DESC LIMIT 1
+"""
+
+
+class RunToRetry(Frozen):
+    """A run's state and tasks, from which `core.partial_retry` decides which tasks to run again."""
+
+    title: str
+    state: str
+    tasks: tuple[RetryCandidate, ...]
+    rollback_task: str = ""  # if the run is a rollback, the task that deploys
+
+
+# --- finding a run ---
+
+
+async def matching_pipeline_names(snapshot: Snapshot, project: str, name: str) -> list[str]:
+    """Return `name` itself, and the full names of the pipelines with that name from local working trees.
+
+    For example, `CI` also matches `shop/CI`, which was run from the working tree `shop`.
+    """
+    return [name, *await run_references.working_tree_pipelines(snapshot, project, name)]
+
+
+async def name_last_run(snapshot: Snapshot, project: str, name: str) -> str:
+    """Return the full name of the pipeline that ran last, among those to which `name` may refer.
+
+    For example, `CI` may refer to `shop/CI` (see `matching_pipeline_names`).
+    """
+    row = await run_references.newest_run(snapshot, project, name)
+    return name if row is None else str(row["name"])
+
+
+async def resolve_run(snapshot: Snapshot, reference: str, project: str = "default") -> str:
+    """Resolve a run id, a unique id prefix or `name#42` to the id of a run in the project; see `find_run`."""
+    run_id, _project = await find_run(snapshot, reference, project)
+    return run_id
+
+
+async def find_run(
+    snapshot: Snapshot, reference: str, project: str, *, is_anywhere: bool = False, hides_remote: bool = False
+) -> tuple[str, str]:
+    """Resolve a run id, a unique id prefix or `name#42` to the run's id and project.
+
+    With `is_anywhere`, ids and prefixes also match runs of other projects. With `hides_remote`, the result and the
+    error are as if remote runs did not exist. Raise PistageError `not_found` if no run matches, or `conflict` if the
+    prefix is ambiguous.
+    """
+    rows = await run_references.matching_runs(
+        snapshot, reference, project, is_anywhere=is_anywhere, hides_remote=hides_remote
+    )
+    if not rows:
+        raise await run_references.no_run_error(snapshot, reference, project, hides_remote=hides_remote)
+    if len(rows) > 1:
+        raise PistageError(
+            Code.CONFLICT, f"{reference!r} is a prefix of the ids of several runs", hint="give more of the id"
+        )
+    return rows[0]["id"], rows[0]["project"]
+
+
+async def earlier_request(
+    snapshot: Snapshot, key: str, digests: Sequence[str], now: int
+) -> list[tuple[str, int]] | None:
+    """Detect a retried submission, and return the runs that the original request created.
+
+    A retry has the same Idempotency-Key (`key`) and the same body as a recent request. The body counts as the same if
+    the stored digest is one of `digests`. One body has several digests, because it may be stored as a keyed hash.
+
+    Return the id and number of each run, or None if the request is not a retry.
+    """
+    runs = await snapshot.value(
+        "SELECT runs FROM request WHERE key = ? AND sha256 IN (SELECT value FROM json_each(?)) AND at >= ?",
+        (key, json.dumps(digests), now - limits.IDEMPOTENCY_KEPT_MS),
+    )
+    return None if runs is None else [(run_id, number) for run_id, number in json.loads(runs)]
+
+
+# --- summaries ---
 
 
 async def head(snapshot: Snapshot, run_id: str) -> Row:
@@ -492,34 +197,101 @@ async def heads(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
     return await snapshot.rows(sql, (json.dumps(run_ids),))
 
 
+def debugged_view(column: str | None) -> Debugged | None:
+    """Convert a run's `debugged` column, which records who opened a debug shell and where, to its JSON form.
+
+    Return None if the run was not debugged.
+    """
+    mark = mark_in(column)
+    return None if mark is None else {"by": list(mark.by), "at": rfc3339(mark.at), "run": mark.run, "task": mark.task}
+
+
+def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
+    """Convert a run's caption (its title, parameters and scheduled time) to JSON form.
+
+    `fallback` is used if the run has no stored caption.
+    """
+    stored: Caption | None = codec.from_json_or_none(Caption, row["caption"]) if row["caption"] else None
+    caption = stored or fallback or Caption()
+    return {
+        "title": caption.title,
+        "parameters": dict(caption.parameters),
+        "parameters_left_out": caption.parameters_left_out,
+        "scheduled_at": row["old_day"] if row["nominal"] is None else local_rfc3339(row["nominal"], row["timezone"]),
+    }
+
+
+async def is_over(snapshot: Snapshot, run_id: str) -> bool:
+    """Return whether a run has finished. Raise PistageError `not_found` if it was deleted."""
+    state = await snapshot.value("SELECT state FROM run WHERE id = ?", (run_id,))
+    if state is None:
+        raise PistageError(Code.NOT_FOUND, f"run {run_id} was removed", hint="pistage ps lists the runs")
+    return State(state).is_terminal
+
+
+async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | None = None) -> Callable[[str], str]:
+    """Return a function that makes a message readable by replacing run ids with titles such as `name#42`.
+
+    The scheduler's messages need this, because it knows only ids. Pass all messages as `texts`, so that the titles can
+    be loaded in advance.
+
+    If `project` is given, only the ids of its runs are replaced. Use that for messages that quote a pipeline file,
+    which could contain the id of another project's run.
+    """
+    named = sorted({found for text in texts for found in _ID.findall(text) if ids.is_id(found)})
+    sql = "SELECT run.id, run.project, name, number FROM json_each(?) AS asked JOIN run ON run.id = asked.value"
+    rows = await snapshot.rows(sql, (json.dumps(named),)) if named else []
+    if project is not None:
+        rows = [row for row in rows if row["project"] == project]
+    titles = {row["id"]: f"{row['name']}#{row['number']}" for row in rows}
+
+    def with_titles(text: str) -> str:
+        return _ID.sub(lambda match: titles.get(match[0], match[0]), text) if titles else text
+
+    return with_titles
+
+
+# --- plans ---
+
+
+@reads_details
+async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
+    """Return a run's complete plan, assembled from the `run` and `task` tables."""
+    # The only tasks in the `plan` column are the templates that a call copies for each of its items.
+    stored: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
+    # The other tasks are in the `task` table. Leave out those that the run has generated: matrix jobs, and the copies
+    # of the templates, which have a nonzero `item`.
+    specs = await snapshot.rows(
+        "SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL"
+        " AND (call_of IS NULL OR COALESCE(json_extract(spec, '$.item'), 0) = 0) ORDER BY position",
+        (run_id,),
+    )
+    tasks = [codec.from_json(Task, spec) for (spec,) in specs]
+    return replace(stored, tasks=(*tasks, *stored.tasks))
+
+
+@reads_details
+async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
+    """Load a run's plan, omitting all tasks except the one called `name`.
+
+    If `name` is a matrix job, the plan contains the matrix task that the job was expanded from.
+    """
+    stored: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
+    # ?1 is the run's id, and ?2 the task's name. For a matrix job, `leg_of` is the position of its matrix task.
+    specs = await snapshot.rows(
+        "SELECT spec FROM task WHERE run_id = ?1"
+        " AND position = (SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ?1 AND name = ?2)",
+        (run_id, name),
+    )
+    return replace(stored, tasks=tuple(codec.from_json(Task, spec) for (spec,) in specs))
+
+
 async def source_of(snapshot: Snapshot, run_id: str) -> tuple[str, str, bool]:
     """Return a run's name, its pipeline file, and whether it is untrusted. The run must exist."""
     sql = f"SELECT name, source, {PACKED_SOURCE}, is_untrusted FROM run WHERE id = ?"
     [(name, source, packed, is_untrusted)] = await snapshot.rows(sql, (run_id,))
     text = source if packed is None else text_of(packed)  # the file may be stored in compressed form
     return name, text, bool(is_untrusted)
-
-
-@reads_details
-async def events_after(snapshot: Snapshot, run_id: str, after: int, count: int) -> list[Row]:
-    """Return up to `count` events of a run that follow the event with id `after`."""
-    sql = "SELECT id, at, kind, fields FROM event WHERE run_id = ? AND id > ? ORDER BY id LIMIT ?"
-    return await snapshot.rows(sql, (run_id, after, count))
-
-
-@reads_details
-async def retries_and_cancellations(snapshot: Snapshot, run_id: str) -> list[Row]:
-    """Return the events in which a run's tasks were retried or cancelled, in order.
-
-    These events are used to explain how each task finished.
-    """
-    return await snapshot.rows(_EVENTS, (run_id,))
-
-
-_EVENTS = """
-SELECT kind, at, fields FROM event
-WHERE run_id = ? AND kind IN ('task_retried', 'task_cancelling', 'run_cancelling') ORDER BY id
-"""
 
 
 async def last_notify(snapshot: Snapshot, project: str, name: str) -> tuple[Notify, ...]:
@@ -540,7 +312,46 @@ async def pinned_actions(snapshot: Snapshot, run_id: str) -> tuple[dict[str, str
     return {pin["name"]: pin["sha256"] for pin in json.loads(plan)["pins"] if not pin["is_predefined"]}, source
 
 
-_LAST_NOTIFY: Final = """
-SELECT CASE WHEN json_valid(plan) THEN json_extract(plan, '$.notify') END FROM run
-WHERE project = ? AND name = ? ORDER BY id DESC LIMIT 1
-"""
+# --- tasks and events ---
+
+
+@reads_details
+async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
+    """Load the state and tasks of a run to be retried. The run must exist."""
+    [run] = await snapshot.rows("SELECT name, number, state FROM run WHERE id = ?", (run_id,))
+    tasks = await load_retry_candidates(snapshot, run_id)
+    rollback = await snapshot.row("SELECT task FROM deployment WHERE run_id = ? AND is_rollback", (run_id,))
+    rollback_task = "" if rollback is None else rollback["task"]
+    title = f"{run['name']}#{run['number']}"
+    return RunToRetry(title=title, state=run["state"], tasks=tasks, rollback_task=rollback_task)
+
+
+@reads_details
+async def refuse_unless_task(snapshot: Snapshot, run_id: str, task: str) -> None:
+    """Raise PistageError `not_found`, listing the run's tasks, unless the run has a task with this name."""
+    if await snapshot.row("SELECT 1 FROM task WHERE run_id = ? AND name = ?", (run_id, task)):
+        return
+    sql = "SELECT name FROM task WHERE run_id = ? ORDER BY position LIMIT ?"
+    known = [name for (name,) in await snapshot.rows(sql, (run_id, _NAMED_MAX + 1))]
+    more = ", …" if len(known) > _NAMED_MAX else ""
+    raise PistageError(
+        Code.NOT_FOUND,
+        f"the run has no task {task[:100]!r}",
+        hint=f"it has {', '.join(known[:_NAMED_MAX])}{more}",
+    )
+
+
+@reads_details
+async def events_after(snapshot: Snapshot, run_id: str, after: int, count: int) -> list[Row]:
+    """Return up to `count` events of a run that follow the event with id `after`."""
+    sql = "SELECT id, at, kind, fields FROM event WHERE run_id = ? AND id > ? ORDER BY id LIMIT ?"
+    return await snapshot.rows(sql, (run_id, after, count))
+
+
+@reads_details
+async def retries_and_cancellations(snapshot: Snapshot, run_id: str) -> list[Row]:
+    """Return the events in which a run's tasks were retried or cancelled, in order.
+
+    These events are used to explain how each task finished.
+    """
+    return await snapshot.rows(_RETRIES_AND_CANCELLATIONS, (run_id,))

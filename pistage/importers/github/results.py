@@ -95,40 +95,31 @@ def condition_of(
 
     `needs` has the job's direct dependencies, and `earlier` has the indirect ones too. The job also inherits the
     condition `caller`, under which its whole workflow runs.
-
-    Each form combines the caller's condition, any implied `success()` (`implicit_…`), and the job's `if` (`own_…`).
     """
-    tree = _tree_of(source)
+    job_if = _JobIf(tree=_tree_of(source), scope=scope, contexts=contexts)
     has_status = has_status_function(source)
     green_values = _context_of(needs, scope, is_green=True)
     exact_values = _context_of(needs, scope, is_green=False)
-
-    def truth(values: Mapping[str, Term], **statuses: str) -> str:
-        """Evaluate the `if` with these context values and status functions. An omitted function is false."""
-        evaluator = _scope_with(scope, contexts, values, statuses)
-        return evaluator.planned(evaluator.evaluate(tree)).truth
-
     # In a green run, every job that runs succeeds. There, `success()` means that the earlier jobs' conditions all hold.
-    earlier_if_green = [one for job in earlier for one in job.condition.if_green]
+    green_success = [condition for job in earlier for condition in job.condition.if_green]
     statuses = _status_conditions(needs, earlier)
-    events = caller.events
-    implicit_green: list[str] = []
-    implicit_exact = "true"
-    if not has_status:  # GitHub implies `success()`, so the job is skipped whenever an earlier one is
-        events = events.intersection(*(job.condition.events for job in earlier))
-        implicit_green = earlier_if_green
-        implicit_exact = statuses["success"]
 
-    own_green = truth(green_values, success=both(earlier_if_green))
-    # Drop the events that the `if` rules out, as `github.event_name == 'push'` does for all others.
-    possible_events = [event for event in events if truth(exact_values | _event_is(event), **statuses) != "false"]
-    own_exact = truth(exact_values, **statuses)
-    waits = [job.condition.waits for job in needs.values()] if needs else [caller.waits]
+    # Without a status function, GitHub implies `success()`, so the job is skipped whenever an earlier one is.
+    if has_status:
+        implied = JobCondition(events=caller.events)
+    else:
+        common_events = caller.events.intersection(*(job.condition.events for job in earlier))
+        implied = JobCondition(events=common_events, if_green=tuple(green_success), exact=statuses["success"])
+
+    # The job runs if three conditions hold: the caller's, the implied one, and its own `if`.
+    own_green = job_if.truth(green_values, success=both(green_success))
+    events = job_if.possible_events(implied.events, exact_values, statuses)
+    own_exact = job_if.truth(exact_values, **statuses)
     condition = JobCondition(
-        events=frozenset(possible_events),
-        if_green=tuple(dict.fromkeys((*caller.if_green, *implicit_green, own_green))),
-        exact=both([caller.exact, implicit_exact, own_exact]),
-        waits=_merged(waits),
+        events=events,
+        if_green=tuple(dict.fromkeys((*caller.if_green, *implied.if_green, own_green))),
+        exact=both([caller.exact, implied.exact, own_exact]),
+        waits=_merged([job.condition.waits for job in needs.values()] if needs else [caller.waits]),
         earlier=_merged([caller.earlier, *(job.condition.earlier for job in needs.values())]),
         values=exact_values,
     )
@@ -136,8 +127,8 @@ def condition_of(
     # Only a status function can make a job run after an earlier job has failed or was cancelled.
     if_failed = if_cancelled = "false"
     if has_status and earlier:
-        if_failed = truth(exact_values, failure="true")
-        if_cancelled = truth(exact_values, cancelled="true")
+        if_failed = job_if.truth(exact_values, failure="true")
+        if_cancelled = job_if.truth(exact_values, cancelled="true")
     keyword = _keyword_for(condition, caller, if_failed=if_failed, if_cancelled=if_cancelled)
     if keyword == "success":  # the task runs only if nothing has failed, so the simpler green values are right
         return replace(condition, values=green_values)
@@ -156,7 +147,7 @@ def converted_task(name: str, condition: JobCondition, *, may_fail: bool, output
     waits = (name,) if condition.keyword == "success" else (*condition.waits, name)
     return ConvertedJob(
         condition=replace(condition, waits=waits, earlier=(*condition.earlier, name)),
-        results={result: among(f"{task_reference(name)}.state", some) for result, some in states.items()},
+        results={result: among(f"{task_reference(name)}.state", task_states) for result, task_states in states.items()},
         outputs={one.lower(): planned_text(f"{task_reference(name)}.outputs.{one}") for one in outputs},
     )
 
@@ -202,15 +193,34 @@ def task_reference(name: str) -> str:
     return f".needs.{name}" if name.isidentifier() else f".needs[{literal(name)}]"
 
 
-def _scope_with(
-    scope: ExpressionScope, contexts: WorkflowContexts, values: Mapping[str, Term], statuses: Mapping[str, str]
-) -> ExpressionScope:
-    """Return a scope with extra context `values`, in which each status function has its condition in `statuses`."""
-    # The three status functions are named like the results in `_STATES`.
-    functions = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}
-    extended = replace(contexts, values={**contexts.values, **values, **functions})
-    # A scope without an `outcome` looks up `success()` and the other status functions in the contexts.
-    return replace(scope, outcome="", look_up=extended.look_up)
+class _JobIf(Frozen):
+    """The parsed `if` of a job, which is converted several times under different assumptions."""
+
+    tree: Tree
+    scope: ExpressionScope
+    contexts: WorkflowContexts
+
+    def truth(self, values: Mapping[str, Term], **statuses: str) -> str:
+        """Convert the `if` to a Pistage condition.
+
+        `values` are added to the contexts. `statuses` gives the conditions under which `success()`, `failure()` and
+        `cancelled()` are true. An omitted function is false.
+        """
+        functions = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}
+        contexts = replace(self.contexts, values={**self.contexts.values, **values, **functions})
+        # A scope without an `outcome` looks up the status functions in the contexts.
+        scope = replace(self.scope, outcome="", look_up=contexts.look_up)
+        return scope.planned(scope.evaluate(self.tree)).truth
+
+    def possible_events(
+        self, events: Iterable[str], values: dict[str, Term], statuses: Mapping[str, str]
+    ) -> frozenset[str]:
+        """Return the `events` that the `if` does not rule out. `github.event_name == 'push'` leaves only `push`."""
+        possible = []
+        for event in events:
+            if self.truth(values | {"github.event_name": _constant(event)}, **statuses) != "false":
+                possible.append(event)
+        return frozenset(possible)
 
 
 def _status_conditions(needs: Mapping[str, ConvertedJob], earlier: Sequence[ConvertedJob]) -> dict[str, str]:
@@ -246,30 +256,35 @@ def _tree_of(source: str) -> Tree:
 def _context_of(needs: Mapping[str, ConvertedJob], scope: ExpressionScope, *, is_green: bool) -> dict[str, Term]:
     """Return the values of GitHub's `needs` context by their dotted names, in the green or the exact form."""
     values: dict[str, Term] = {}
-    results: list[PlannedTerm] = []
-    objects: list[str] = []  # for each job, a template such as: "build": {"result": "{{ … }}", "outputs": {} }
+    results: dict[str, PlannedTerm] = {}
     for name, job in needs.items():
-        cases = {"success": both(job.condition.if_green)} if is_green else job.results
-        choice = planned_choice(cases, otherwise="skipped")
-        # In `choice.cases`, the condition for "skipped" is that no other case holds. A job that became a task has a
-        # direct condition for it, the task's state, which replaces that one.
-        result = replace(choice, cases={**choice.cases, **cases}) if "skipped" in cases else choice
-        results.append(result)
+        result = _result_term({"success": both(job.condition.if_green)} if is_green else job.results)
+        results[name] = result
         values[f"needs.{name}.result".lower()] = result
         values |= {f"needs.{name.lower()}.outputs.{key}": term for key, term in job.outputs.items()}
-        objects.append(f'"{name}": {{"result": "{{{{ {choice.expression} }}}}", "outputs": {{}} }}')
         # Charge the import's work budget, which stops a file from expanding without limit.
         scope.conversion.spend(len(values) + len(result.expression) // 10)
-    listed = f"[{', '.join(one.expression for one in results)}]"
     if not any(job.outputs for job in needs.values()):
-        # The value of `toJSON(needs)`. It is converted only if there are no outputs to include.
-        values["needs.json"] = PlannedTerm(expression="", truth="true", template=f"{{ {', '.join(objects)} }}")
-    all_results = PlannedTerm(listed, truth="true", items=results)  # a list, with the result of each job
-    return values | {"needs.*.result": all_results}
+        values["needs.json"] = _needs_as_json(results)
+    list_expression = f"[{', '.join(result.expression for result in results.values())}]"
+    return values | {"needs.*.result": PlannedTerm(list_expression, truth="true", items=list(results.values()))}
 
 
-def _event_is(name: str) -> dict[str, Term]:
-    return {"github.event_name": _constant(name)}
+def _result_term(conditions: Mapping[str, str]) -> PlannedTerm:
+    """Return the term for `needs.JOB.result`, from the condition for each result. In any other case it is "skipped"."""
+    choice = planned_choice(conditions, otherwise="skipped")
+    if "skipped" not in conditions:
+        return choice
+    # A job that became a task has a direct condition for "skipped", which replaces "no other case holds".
+    return replace(choice, cases={**choice.cases, **conditions})
+
+
+def _needs_as_json(results: Mapping[str, PlannedTerm]) -> PlannedTerm:
+    """Return the term for `toJSON(needs)` if no job has outputs: { "build": {"result": "{{ … }}", "outputs": {} } }."""
+    members = [
+        f'"{name}": {{"result": "{{{{ {result.expression} }}}}", "outputs": {{}} }}' for name, result in results.items()
+    ]
+    return PlannedTerm(expression="", truth="true", template=f"{{ {', '.join(members)} }}")
 
 
 def _constant(text: str) -> PlannedTerm:

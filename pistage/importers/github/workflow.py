@@ -1,16 +1,11 @@
 """Converts a GitHub Actions workflow to a pipeline. This module handles its top-level keys.
 
-The result is a "draft": the pipeline as plain dicts and lists. `conversion.todo` marks work that is left to the user,
-and `conversion.change` reports a difference from GitHub. "Housekeeping" jobs only maintain the project at GitHub, and
-are dropped.
+The result is a draft: the pipeline as plain dicts and lists. `conversion.todo` marks work that is left to the user, and
+`conversion.change` reports a difference from GitHub. Housekeeping jobs, which only maintain the project at GitHub, are
+dropped.
 
-An `ExpressionScope` evaluates `${{ }}` expressions, and its `step` is the mapping that is being generated. Here that is
-the top level of the pipeline. An evaluated expression is a "term", and a `KnownTerm` is one whose value the importer
-could compute. Any other term can be turned into a Pistage expression with `scope.planned`, unless only a running step
-knows its value.
-
-`contexts` holds what the expressions can read. Its `values` maps names such as `github.event.release` to terms, its
-`workflow` is the workflow's name, and its `variables` collects the `vars.NAME` that have been read.
+A workflow is started either by its own events or by a job of another workflow that calls it. `_Workflow` converts the
+first kind, and `_CalledWorkflow` overrides what differs for the second.
 """
 
 from __future__ import annotations
@@ -33,6 +28,8 @@ from pistage.importers.github.secrets import make_secrets_optional, needs_its_se
 from pistage.importers.github.tokens import TOKEN
 from pistage.value import replace
 
+_NAME_CHARS_MAX = 100
+
 
 def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     """Convert a GitHub Actions workflow to an equivalent draft pipeline.
@@ -48,7 +45,7 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     jobs = as_mapping(root.get("jobs"))
     other_jobs = without_housekeeping(jobs, conversion)
     is_only_housekeeping = bool(jobs.entries) and not other_jobs.entries
-    draft: Draft = {"tasks": {}} if is_only_housekeeping else _converted(root, conversion, call=None)
+    draft: Draft = {"tasks": {}} if is_only_housekeeping else _converted_with_own_events(root, conversion)
     are_all_jobs_dropped = bool(jobs.entries) and draft.get("tasks") == {}
     # An idle job has real work but no agent or event for it. The user should see that workflow, so it is kept.
     if are_all_jobs_dropped and not conversion.has_idle_jobs:
@@ -62,75 +59,107 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     return draft
 
 
-def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None) -> Draft:
-    """Convert a workflow. `call` is None if its own events start it, and is set if another workflow calls it."""
-    jobs = _jobs_to_convert(root, conversion, call)
-    draft: Draft = {"compat": "github", "timeout": "6h"}  # GitHub's default timeout for a job
-    file_name = conversion.origin.rpartition("/")[2]
-    contexts = call.contexts if call else WorkflowContexts(at=root, workflow=f".github/workflows/{file_name}")
-    scope = ExpressionScope(conversion=conversion, look_up=contexts.look_up, step=draft)
-    is_env_by_task = _is_env_by_task(root)
-    converter = WorkflowJobs(
-        conversion=conversion, contexts=contexts, defaults={}, convert_called=_converted, call=call
-    )
-    converter.workflow = _inherited_by_jobs(root, call, is_env_by_task=is_env_by_task)
-    converter.taken = set(jobs.entries)  # the task names that are in use
-    converter.uploads = call.uploads if call else []  # a called workflow shares its caller's list of artifacts
-
-    def set_name(node: Node) -> None:
-        draft["name"] = shortened(as_text(node), 100)
-        if not call:
-            contexts.workflow = draft["name"]
-
-    def set_concurrency(node: Node) -> None:
-        if call:
-            drop_concurrency(conversion, root, has_environment=False)
-        else:
-            _set_concurrency(node, scope)
-
-    def set_tasks(_: Node) -> None:
-        if call:
-            call.jobs = converter.convert(jobs, JobCondition(events=call.events))
-        else:
-            events = frozenset(events_in(root.get("on")).keys() - {"workflow_call"})
-            converter.convert(jobs, _condition_of_all_jobs(events, contexts, converter))
-        draft["tasks"] = converter.tasks
-
-    # A function converts its key, a string is the reason to drop the key, and None leaves the key to `converter`.
-    rules: dict[str, KeyRule] = {
-        "permissions": None,
-        "defaults": lambda node: converter.defaults.update(defaults_in(node)),
-        "name": set_name,
-        "run-name": "it only names runs; see 'title'",
-        "on": lambda node: set_events(node, scope, contexts),
-        "env": None if is_env_by_task else lambda node: set_variables(node, scope, contexts),
-        "concurrency": set_concurrency,
-        "jobs": set_tasks,
-    }
-    conversion.apply(root, rules, draft, hints={})  # a key without a rule becomes a `todo`
-    if call:
-        draft["retry"] = 0  # a called workflow gets no automatic retry, whatever starts its caller
-    _declare_variables(draft, contexts, conversion)
-    share_set_up(draft)  # writes the tasks' common set-up steps only once, as YAML anchors
-    _finish_secrets(draft, root, conversion)
-    _note_trailing_zeros(root, conversion)
-    return draft
+def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
+    """Report, as `lint` diagnostics, the remarks that `pistage import` would make about a GitHub Actions workflow."""
+    return report_conversion(root, report, converted_workflow, "a GitHub Actions workflow")
 
 
-def _jobs_to_convert(root: MapNode, conversion: Conversion, call: WorkflowCall | None) -> MapNode:
-    """Return the workflow's jobs. Housekeeping jobs are kept only if another job of the caller needs this call."""
+def _converted_when_called(root: MapNode, conversion: Conversion, call: WorkflowCall) -> Draft:
+    """Convert a called workflow. Its housekeeping jobs are kept only if another job of the caller needs the call."""
     jobs = as_mapping(root.get("jobs"))
-    if call and call.is_needed:
-        return jobs
-    return without_housekeeping(jobs, conversion)
+    if not call.is_needed:
+        jobs = without_housekeeping(jobs, conversion)
+    return _CalledWorkflow(root, jobs, conversion, call).convert()
 
 
-def _inherited_by_jobs(root: MapNode, call: WorkflowCall | None, *, is_env_by_task: bool) -> MapNode:
-    """Return the top level of the workflow with the `env` and `permissions` that each job must apply itself."""
-    inherited = root if is_env_by_task else root.without("env")
-    if call and call.permissions and not root.get("permissions"):
-        return replace(inherited, entries=inherited.entries | {"permissions": call.permissions})
-    return inherited
+def _converted_with_own_events(root: MapNode, conversion: Conversion) -> Draft:
+    jobs = without_housekeeping(as_mapping(root.get("jobs")), conversion)
+    file_name = conversion.origin.rpartition("/")[2]
+    contexts = WorkflowContexts(at=root, workflow=f".github/workflows/{file_name}")
+    return _Workflow(root, jobs, conversion, contexts).convert()
+
+
+class _Workflow:
+    """The conversion of one workflow. `contexts` holds the values that its `${{ }}` expressions can read."""
+
+    def __init__(self, root: MapNode, jobs: MapNode, conversion: Conversion, contexts: WorkflowContexts) -> None:
+        self._root = root
+        self._jobs = jobs
+        self._conversion = conversion
+        self._contexts = contexts
+        self._draft: Draft = {"compat": "github", "timeout": "6h"}  # GitHub's default timeout for a job
+        self._scope = ExpressionScope(conversion=conversion, look_up=contexts.look_up, step=self._draft)
+        self._is_env_by_task = _is_env_by_task(root)
+        self._job_converter = WorkflowJobs(
+            conversion=conversion,
+            contexts=contexts,
+            defaults={},
+            convert_called=_converted_when_called,
+            workflow=root if self._is_env_by_task else root.without("env"),
+            taken=set(jobs.entries),
+        )
+
+    def convert(self) -> Draft:
+        self._convert_keys()
+        _declare_variables(self._draft, self._contexts, self._conversion)
+        share_set_up(self._draft)  # writes the tasks' common set-up steps only once, as YAML anchors
+        _finish_secrets(self._draft, self._root, self._conversion)
+        _note_trailing_zeros(self._root, self._conversion)
+        return self._draft
+
+    def _convert_keys(self) -> None:
+        # A function converts its key, a string is the reason to drop the key, and None leaves the key to each job.
+        rules: dict[str, KeyRule] = {
+            "permissions": None,
+            "defaults": lambda node: self._job_converter.defaults.update(defaults_in(node)),
+            "name": self._set_name,
+            "run-name": "it only names runs; see 'title'",
+            "on": lambda node: set_events(node, self._scope, self._contexts),
+            "env": None if self._is_env_by_task else lambda node: set_variables(node, self._scope, self._contexts),
+            "concurrency": self._set_concurrency,
+            "jobs": lambda _: self._set_tasks(),
+        }
+        self._conversion.apply(self._root, rules, self._draft, hints={})  # a key without a rule becomes a `todo`
+
+    def _set_name(self, node: Node) -> None:
+        self._draft["name"] = shortened(as_text(node), _NAME_CHARS_MAX)
+        self._contexts.workflow = self._draft["name"]
+
+    def _set_concurrency(self, node: Node) -> None:
+        self._draft["concurrency"] = _concurrency_of(node, self._scope)
+
+    def _set_tasks(self) -> None:
+        events = frozenset(events_in(self._root.get("on")).keys() - {"workflow_call"})
+        self._job_converter.convert(self._jobs, _condition_of_all_jobs(events, self._contexts, self._job_converter))
+        self._draft["tasks"] = self._job_converter.tasks
+
+
+class _CalledWorkflow(_Workflow):
+    """A called workflow. Its contexts, events, artifacts and default permissions come from its caller."""
+
+    def __init__(self, root: MapNode, jobs: MapNode, conversion: Conversion, call: WorkflowCall) -> None:
+        super().__init__(root, jobs, conversion, call.contexts)
+        self._call = call
+        converter = self._job_converter
+        converter.call = call
+        converter.uploads = call.uploads
+        if call.permissions and not root.get("permissions"):
+            entries = converter.workflow.entries | {"permissions": call.permissions}
+            converter.workflow = replace(converter.workflow, entries=entries)
+
+    def _convert_keys(self) -> None:
+        super()._convert_keys()
+        self._draft["retry"] = 0  # no automatic retry, whatever starts the caller
+
+    def _set_name(self, node: Node) -> None:
+        self._draft["name"] = shortened(as_text(node), _NAME_CHARS_MAX)  # `github.workflow` stays the caller's name
+
+    def _set_concurrency(self, node: Node) -> None:
+        drop_concurrency(self._conversion, self._root, has_environment=False)
+
+    def _set_tasks(self) -> None:
+        self._call.jobs = self._job_converter.convert(self._jobs, JobCondition(events=self._call.events))
+        self._draft["tasks"] = self._job_converter.tasks
 
 
 def _finish_secrets(draft: Draft, root: MapNode, conversion: Conversion) -> None:
@@ -157,11 +186,6 @@ def _note_trailing_zeros(root: MapNode, conversion: Conversion) -> None:
     for one in walk_nodes(root):
         if isinstance(one, ScalarNode) and one.kind is ScalarKind.FLOAT and one.text.endswith("0"):
             conversion.change(one, f"{one.text} is kept as written; GitHub reads it as a number and drops the last 0")
-
-
-def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
-    """Report, as `lint` diagnostics, the remarks that `pistage import` would make about a GitHub Actions workflow."""
-    return report_conversion(root, report, converted_workflow, "a GitHub Actions workflow")
 
 
 def _condition_of_all_jobs(events: frozenset[str], contexts: WorkflowContexts, jobs: WorkflowJobs) -> JobCondition:
@@ -201,18 +225,18 @@ def _declare_variables(draft: Draft, contexts: WorkflowContexts, conversion: Con
                 conversion.todo(one, at, message)
 
 
-def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
+def _concurrency_of(node: Node, scope: ExpressionScope) -> Draft:
     """Convert a workflow's `concurrency`, which is a group name or a mapping."""
     options = as_mapping(node, "group", "cancel-in-progress") if isinstance(node, MapNode) else None
     source = as_text(options.get("group") if options else node)
     cancels = scope.term(as_text(options.get("cancel-in-progress")) if options else "")
     # In a group name, these values only serve to distinguish runs and pull requests, so a substitute will do.
-    plain = re.sub(r"\bgithub\.run_(?:id|number)\b", "github.sha", source).replace(".head.label", ".number")
-    if plain != source:
+    group_source = re.sub(r"\bgithub\.run_(?:id|number)\b", "github.sha", source).replace(".head.label", ".number")
+    if group_source != source:
         scope.conversion.change(node, "'concurrency': the group uses the commit or the pull request's number instead")
     # `REF` is the conversion of `github.ref`, which appends "/merge" for a pull request. A group needs no such suffix.
-    group = scope.template(plain).replace(REF, ".git.ref")
-    # `texts` has one value for each matrix job. The top level has no matrix, so there is only job 0.
+    group = scope.template(group_source).replace(REF, ".git.ref")
+    # A `KnownTerm` is a value that the importer could compute, once for each matrix job. Here, there is only one job.
     always_cancels = isinstance(cancels, KnownTerm) and cancels.texts[0] == "true"
     overflow = "cancel-old" if always_cancels else "queue"
     group_depends_on_git = ".git." in group  # as in `ci-{{ .git.ref }}`
@@ -223,4 +247,4 @@ def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
         )
     if not isinstance(cancels, KnownTerm):  # decide in each run: `truth` is the term as a Pistage condition
         overflow = f"{{{{ 'cancel-old' if {scope.planned(cancels).truth} else 'queue' }}}}"
-    scope.step["concurrency"] = {"group": group, "overflow": overflow}
+    return {"group": group, "overflow": overflow}

@@ -1,14 +1,17 @@
-"""Puts all tools into one container: learns which belong together, and restores or installs each environment.
+"""Puts the tools of all steps into one container, by restoring or installing conda environments.
 
-A tool is a conda package and its version, such as ("python", "3.12"). A set is the tools of one step. An environment is
-a conda environment. It is cached as one bundle of files, under a cache key that is called its `files_hash`.
+A tool is a conda package and its version, such as ("python", "3.12"). Most tools get an environment of their own, but a
+library such as numpy must join Python's. `ContainerTools.provide` therefore works in three phases:
 
-Most tools get an environment of their own, but a library such as numpy must join Python's environment. A tool's facts
-(`ToolFacts`) say which case applies. The facts are learned by installing the tool alone, and are then cached.
+1. It learns each tool's `ToolFacts`, which say whether the tool must share an environment. They come from a cache, or
+   else from installing the tool alone.
+2. It lays out each step's set of tools in environments.
+3. It restores each environment from a cache, or else installs and caches it.
 
-Facts are "plain" if they all have their default values. Plain facts usually need no cache entry of their own, because
-the `files_hash` of a single tool's environment includes a flag `is_plain`. `_look_up` first tries the hash with this
-flag set. If that environment is cached, the facts are known to be plain.
+An environment is cached as one bundle of files, under a key that is called its `files_hash`.
+
+Most tools have only default facts, and are called plain. The `files_hash` of a single tool's environment includes
+whether the tool is plain. Finding the environment under the plain hash thus proves the facts too, and saves a lookup.
 """
 
 from __future__ import annotations
@@ -42,23 +45,20 @@ class ProvidedTools(Frozen):
 
 
 class ContainerTools:
-    """Provides the tools of one container, in which no step may have run. `directory` keeps the installer.
-
-    `self._tools` is not a set of tools, but the `ToolInstallation` that writes files and installs in the container.
-    """
+    """Provides the tools of one container, in which no step may have run. `directory` keeps the installer."""
 
     def __init__(
         self, tools: ToolInstallation, executor: Executor, caches: ToolCaches, *, directory: Path, has_secrets: bool
     ) -> None:
-        self._tools = tools
+        self._installation = tools
         self._executor = executor
         self._caches = caches
         self._directory = directory
         self._has_secrets = has_secrets
         self._ca_bundle = executor.provisions.ca_bundle
-        # The path of a file that `_write_ca_bundle` creates in the container. When a cache is mounted, this known file
-        # serves to check the container's overlay and to learn which user owns its files.
-        self._witness = f"{tools_directory(tools.step.tools)}/ca.pem"
+        # The CA bundle's path in the container. Mounting a cached environment needs one such file that was written
+        # through the container, to check the container's overlay and to learn which user owns its files.
+        self._ca_file = f"{tools_directory(tools.step.tools)}/ca.pem"
         self._facts: dict[Tool, ToolFacts] = {}
         self._bundles: dict[ToolEnvironment, str] = {}  # a bundle or _NOT_CACHED; absent if not yet looked up
         self._installed: set[ToolEnvironment] = set()
@@ -71,36 +71,149 @@ class ContainerTools:
         """
         all_tools = sorted({tool for tools in sets for tool in tools})
         # The first write may have to wait for the container to start, so look into the caches meanwhile.
-        await all_of((self._write_ca_bundle(sets), *map(self._look_up, all_tools)))
-        await self._learn_facts(all_tools)
+        await all_of((self._write_ca_bundle(sets), *map(self._load_cached_facts, all_tools)))
+        await self._learn_facts_by_installing(all_tools)
+        failed_sets = self._failed_sets(sets)
 
-        # A set has failed if one of its tools could not be installed alone. Only the others are laid out.
-        errors = {tools: self._error_among(map(ToolEnvironment.of, tools)) for tools in sets}
-        failed = {tools: error for tools, error in errors.items() if error}
-        # `layout` maps each set to its `places`, which map each of its tools to an environment.
-        layout = lay_out([tools for tools in sets if tools not in failed], self._facts)
-        links = links_of(layout, self._facts)  # symbolic links, such as from a tool's directory to its programs
-        environments = list(dict.fromkeys(one for places in layout.values() for one in places.values()))
+        # For each set, `layout` maps its tools to their environments.
+        layout = lay_out([tools for tools in sets if tools not in failed_sets], self._facts)
+        symlinks = links_of(layout, self._facts)
+        environments = list(dict.fromkeys(environment for places in layout.values() for environment in places.values()))
         await self._store_new_facts(environments)
         await self._remove_all_but(environments)
-        await self._tools.write({}, links)  # no files, only the links
+        await self._installation.write({}, symlinks)  # no files, only the links
 
         outcomes: dict[ToolSet, ProvidedTools | ExecutionError] = {}
-        for tools, error in failed.items():
+        for tools, error in failed_sets.items():
             fallback = await self._restore_legacy_environment(tools, error)
             outcomes[tools] = error if fallback is None else fallback
-
         await self._provide_environments(environments)
         await self._link_libraries(layout.values())
         for tools, places in layout.items():
-            outcomes[tools] = self._outcome_of(places, links)
+            outcomes[tools] = self._outcome_of(places, symlinks)
         return outcomes
+
+    async def show(self, progress: str) -> None:
+        """Show users what the task is waiting for, in the same place as an image pull. Pass "" to clear the status."""
+        if self._executor.pulls.tell is not None:
+            await self._executor.pulls.tell(progress)
+
+    async def _write_ca_bundle(self, sets: Collection[ToolSet]) -> None:
+        self._ca_bundle = self._ca_bundle or await run_in_thread(load_system_bundle)
+        await self._installation.write({f"{tools_directory(one)}/ca.pem": self._ca_bundle for one in sets})
+
+    # --- phase 1: the facts of each tool ---
+
+    async def _load_cached_facts(self, tool: Tool) -> None:
+        """Learn a tool's facts from the caches: first look for its environment with plain facts, then for its facts."""
+        own_environment = ToolEnvironment.of(tool)
+        self._bundles[own_environment] = await self._caches.find(self._hash_of(own_environment))
+        if self._bundles[own_environment]:
+            self._facts[tool] = ToolFacts()
+        elif facts := await self._caches.fetch_facts(self._facts_hash_of(tool)):
+            self._facts[tool] = facts
+            if not facts.is_plain:
+                del self._bundles[own_environment]  # it is cached under another `files_hash`
+
+    async def _learn_facts_by_installing(self, tools: Collection[Tool]) -> None:
+        """Learn the facts that were in no cache, by installing each of those tools in an environment of its own."""
+        unknown = [tool for tool in tools if tool not in self._facts]
+        for number, tool in enumerate(unknown, 1):
+            own_environment = ToolEnvironment.of(tool)
+            with self._recording_error(own_environment):
+                progress = f" ({number} of {len(unknown)})" if len(unknown) > 1 else ""
+                packages = await self._install(own_environment, progress)
+                name, _version = tool
+                self._facts[tool] = packages.facts_of(name)
+
+    def _failed_sets(self, sets: Collection[ToolSet]) -> dict[ToolSet, ExecutionError]:
+        """Return the error of each set with a tool that could not be installed alone, and so has no facts."""
+        errors = {tools: self._error_among(map(ToolEnvironment.of, tools)) for tools in sets}
+        return {tools: error for tools, error in errors.items() if error}
+
+    # --- phase 2: keeping only what the layout needs ---
+
+    async def _store_new_facts(self, environments: Collection[ToolEnvironment]) -> None:
+        """Cache the newly learned facts. `environments` are those that will be kept.
+
+        Plain facts are not cached if the tool's own environment is kept, because its `files_hash` will record them.
+        """
+        for own_environment in self._installed:  # so far, tools were installed only to learn their facts
+            (tool,) = own_environment.tools
+            if not self._facts[tool].is_plain or own_environment not in environments:
+                await self._caches.store_facts(self._facts_hash_of(tool), self._facts[tool])
+
+    async def _remove_all_but(self, environments: Collection[ToolEnvironment]) -> None:
+        """Remove the environments that were installed only to learn facts."""
+        await self._installation.remove([one.prefix for one in self._installed if one not in environments])
+        self._installed.intersection_update(environments)
+
+    # --- phase 3: restoring and installing environments ---
+
+    async def _provide_environments(self, environments: Collection[ToolEnvironment]) -> None:
+        await all_of(self._restore(one) for one in environments if one not in self._installed)
+        for environment in environments:
+            if not self._bundles[environment]:
+                with self._recording_error(environment):
+                    await self._install_and_store(environment)
+        await self._installation.remove_installer()
+        if self._executor.provisions.ca_bundle:
+            await self._installation.trust_in_java(environments, self._ca_bundle)
+
+    async def _restore(self, environment: ToolEnvironment) -> None:
+        if environment not in self._bundles:
+            self._bundles[environment] = await self._caches.find(self._hash_of(environment))
+        bundle = self._bundles[environment]
+        if bundle and not await self._caches.restore(self._installation, environment, bundle, self._ca_file):
+            self._bundles[environment] = _NOT_CACHED
+
+    async def _install_and_store(self, environment: ToolEnvironment) -> None:
+        if environment not in self._installed:
+            await self._install(environment)
+        await self.show(f"storing tools: {_names_in(environment)}")
+        self._bundles[environment] = await self._caches.store(
+            self._installation, environment, self._hash_of(environment)
+        )
+
+    async def _install(self, environment: ToolEnvironment, progress: str = "") -> InstalledPackages:
+        """Install an environment. `progress`, such as " (1 of 3)", is added to the status that users see."""
+        await self.show(f"installing tools{progress}: {_names_in(environment)}")
+        if not self._installation.has_installer:
+            channel = channels_in(self._executor.provisions.installer_env)[-1]
+            build = MICROMAMBA_BUILDS[self._installation.machine]
+            micromamba = await fetch_micromamba(build, self._directory, channel, self._ca_bundle)
+            await self._installation.add_installer(micromamba, self._ca_bundle)
+        packages = await self._installation.install(environment, has_secrets=self._has_secrets)
+        self._installed.add(environment)
+        return packages
+
+    async def _restore_legacy_environment(self, tools: ToolSet, error: ExecutionError) -> ProvidedTools | None:
+        """Use the environment that Pistage 0.6 has cached for a whole set, if the channel is unreachable."""
+        if error.failure is not FailureClass.PULL:
+            return None
+        legacy_environment = ToolEnvironment(root=tools_directory(tools), tools=tools)
+        # This is the `files_hash` that 0.6 computed, from the directory without its leading slash.
+        files_hash = f"{TOOLS_KEY}-{self._installation.identity_of(legacy_environment.root[1:])}:"
+        if not (bundle := await self._caches.find(files_hash)):
+            return None
+        if not await self._caches.restore(self._installation, legacy_environment, bundle, self._ca_file):
+            return None
+        versions = (await self._installation.read(f"{legacy_environment.prefix}/.versions")).decode(errors="replace")
+        packages = {one.rsplit("-", 2)[0] for one in versions.split()}  # each word is NAME-VERSION-BUILD
+        dependencies = packages - {name for name, _ in tools}
+        # All programs of such an environment precede the image's, so a language that came only as a dependency would
+        # replace that of the image.
+        if LANGUAGES & dependencies:
+            return None
+        if self._executor.provisions.ca_bundle:
+            await self._installation.trust_in_java([legacy_environment], self._ca_bundle)
+        return ProvidedTools(bundles={files_hash: bundle})
 
     async def _link_libraries(self, places_of_sets: Iterable[ToolPlaces]) -> None:
         """Let Python find the shared libraries of other environments, in each set that was provided without errors."""
         complete = [places for places in places_of_sets if not self._error_among(places.values())]
         libraries = [library for places in complete for library in libraries_to_link(places, self._facts)]
-        await self._tools.link_libraries(libraries)
+        await self._installation.link_libraries(libraries)
 
     def _outcome_of(self, places: ToolPlaces, links: dict[str, str]) -> ProvidedTools | ExecutionError:
         """Describe the tools of one set, or return the error of an environment that the set needs."""
@@ -110,131 +223,30 @@ class ContainerTools:
         provided = ProvidedTools(bundles=bundles, paths=tuple(paths_of(places, links)), is_new=is_new)
         return self._error_among(environments) or provided
 
-    async def _write_ca_bundle(self, sets: Collection[ToolSet]) -> None:
-        self._ca_bundle = self._ca_bundle or await run_in_thread(load_system_bundle)
-        await self._tools.write({f"{tools_directory(one)}/ca.pem": self._ca_bundle for one in sets})
-
-    async def _learn_facts(self, tools: Collection[Tool]) -> None:
-        """Learn the facts that were in no cache, by installing each of those tools in an environment of its own."""
-        unknown = [tool for tool in tools if tool not in self._facts]
-        for number, tool in enumerate(unknown, 1):
-            alone = ToolEnvironment.of(tool)
-            with self._noting_error(alone):
-                progress = f" ({number} of {len(unknown)})" if len(unknown) > 1 else ""
-                packages = await self._install(alone, progress)
-                name, _version = tool
-                self._facts[tool] = packages.facts_of(name)
-
-    async def _look_up(self, tool: Tool) -> None:
-        """Learn a tool's facts from the caches: first look for its environment with plain facts, then for its facts."""
-        alone = ToolEnvironment.of(tool)
-        self._bundles[alone] = await self._caches.find(self._hash_of(alone))
-        if self._bundles[alone]:
-            self._facts[tool] = ToolFacts()
-        elif facts := await self._caches.fetch_facts(self._facts_hash_of(tool)):
-            self._facts[tool] = facts
-            if not facts.is_plain:
-                del self._bundles[alone]  # it is cached under another `files_hash`
-
-    async def _store_new_facts(self, environments: Collection[ToolEnvironment]) -> None:
-        """Cache the newly learned facts. `environments` are those that will be kept.
-
-        Plain facts are not cached if the tool's own environment is kept, because its `files_hash` will record them.
-        """
-        for alone in self._installed:  # so far, only `_learn_facts` has installed anything
-            (tool,) = alone.tools
-            if not self._facts[tool].is_plain or alone not in environments:
-                await self._caches.store_facts(self._facts_hash_of(tool), self._facts[tool])
-
-    async def _remove_all_but(self, environments: Collection[ToolEnvironment]) -> None:
-        """Remove the environments that were installed only to learn facts."""
-        await self._tools.remove([one.prefix for one in self._installed if one not in environments])
-        self._installed.intersection_update(environments)
-
-    async def _provide_environments(self, environments: Collection[ToolEnvironment]) -> None:
-        await all_of(self._restore(one) for one in environments if one not in self._installed)
-        for environment in environments:
-            if not self._bundles[environment]:
-                with self._noting_error(environment):
-                    await self._install_and_store(environment)
-        await self._tools.remove_installer()
-        if self._executor.provisions.ca_bundle:
-            await self._tools.trust_in_java(environments, self._ca_bundle)
-
-    async def _restore(self, environment: ToolEnvironment) -> None:
-        if environment not in self._bundles:
-            self._bundles[environment] = await self._caches.find(self._hash_of(environment))
-        bundle = self._bundles[environment]
-        if bundle and not await self._caches.restore(self._tools, environment, bundle, self._witness):
-            self._bundles[environment] = _NOT_CACHED
-
-    async def _install_and_store(self, environment: ToolEnvironment) -> None:
-        if environment not in self._installed:
-            await self._install(environment)
-        await self.show(f"storing tools: {_names_in(environment)}")
-        self._bundles[environment] = await self._caches.store(self._tools, environment, self._hash_of(environment))
-
-    async def _install(self, environment: ToolEnvironment, progress: str = "") -> InstalledPackages:
-        """Install an environment. `progress`, such as " (1 of 3)", is added to the status that users see."""
-        await self.show(f"installing tools{progress}: {_names_in(environment)}")
-        if not self._tools.has_installer:
-            channel = channels_in(self._executor.provisions.installer_env)[-1]
-            build = MICROMAMBA_BUILDS[self._tools.machine]
-            micromamba = await fetch_micromamba(build, self._directory, channel, self._ca_bundle)
-            await self._tools.add_installer(micromamba, self._ca_bundle)
-        packages = await self._tools.install(environment, has_secrets=self._has_secrets)
-        self._installed.add(environment)
-        return packages
-
-    async def _restore_legacy_environment(self, tools: ToolSet, error: ExecutionError) -> ProvidedTools | None:
-        """Use the environment that Pistage 0.6 has cached for a whole set, if the channel is unreachable."""
-        if error.failure is not FailureClass.PULL:
-            return None
-        whole = ToolEnvironment(root=tools_directory(tools), tools=tools)
-        # This is the `files_hash` that 0.6 computed, from the directory without its leading slash.
-        files_hash = f"{TOOLS_KEY}-{self._tools.identity_of(whole.root[1:])}:"
-        if not (bundle := await self._caches.find(files_hash)):
-            return None
-        if not await self._caches.restore(self._tools, whole, bundle, self._witness):
-            return None
-        versions = (await self._tools.read(f"{whole.prefix}/.versions")).decode(errors="replace")
-        packages = {one.rsplit("-", 2)[0] for one in versions.split()}  # each word is NAME-VERSION-BUILD
-        dependencies = packages - {name for name, _ in tools}
-        # All programs of such an environment precede the image's, so a language that came only as a dependency would
-        # replace that of the image.
-        if LANGUAGES & dependencies:
-            return None
-        if self._executor.provisions.ca_bundle:
-            await self._tools.trust_in_java([whole], self._ca_bundle)
-        return ProvidedTools(bundles={files_hash: bundle})
+    # --- cache keys and errors ---
 
     def _hash_of(self, environment: ToolEnvironment) -> str:
         """Return an environment's `files_hash`. With a single tool, it depends on whether the tool's facts are plain.
 
-        Facts that are not known yet count as plain, which is the guess that `_look_up` tries first.
+        Facts that are not known yet count as plain, which is the guess that `_load_cached_facts` tries first.
         """
         is_plain = len(environment.tools) == 1 and self._facts.get(environment.tools[0], ToolFacts()).is_plain
-        identity = self._tools.identity_of([environment.root, match_specs(environment.tools), is_plain])
+        identity = self._installation.identity_of([environment.root, match_specs(environment.tools), is_plain])
         return f"{TOOLS_LAYOUT}{identity}:"
 
     def _facts_hash_of(self, tool: Tool) -> str:
-        return f"{TOOLS_LAYOUT}facts-{self._tools.identity_of(match_specs((tool,)))}:"
+        return f"{TOOLS_LAYOUT}facts-{self._installation.identity_of(match_specs((tool,)))}:"
 
     def _error_among(self, environments: Iterable[ToolEnvironment]) -> ExecutionError | None:
         return next((self._errors[one] for one in environments if one in self._errors), None)
 
     @contextmanager
-    def _noting_error(self, environment: ToolEnvironment) -> Iterator[None]:
+    def _recording_error(self, environment: ToolEnvironment) -> Iterator[None]:
         """Record why an environment is missing. The steps that do not need it can still run."""
         try:
             yield
         except ExecutionError as error:
             self._errors[environment] = error
-
-    async def show(self, progress: str) -> None:
-        """Show users what the task is waiting for, in the same place as an image pull. Pass "" to clear the status."""
-        if self._executor.pulls.tell is not None:
-            await self._executor.pulls.tell(progress)
 
 
 def _names_in(environment: ToolEnvironment) -> str:

@@ -3,8 +3,11 @@
 A bundle is the files of an artifact or a cache. The masters store it as blocks, each named by its digest, so only the
 blocks that they lack are sent. The last block is the "root", which lists all the others.
 
-Blocks are read and hashed in "spans" of consecutive blocks. Spans are collected into a "batch", and one request asks
-the masters which blocks of the batch are missing.
+Each block passes through three stages, and different blocks are in different stages at the same time:
+
+1. It is read and hashed as part of a span: a few consecutive blocks, for which memory is reserved.
+2. Spans are collected into a batch. One request asks the masters which blocks of the batch they lack.
+3. Those blocks are uploaded, and the memory of each span is released.
 
 `pistage run --remote` uses this module too, so it must import nothing that needs Linux.
 """
@@ -25,7 +28,7 @@ from pistage.core import limits
 from pistage.value import Mutable, field
 from pistage.wire.bundles import FileBlock, block_of
 
-_ASKED_BYTES: Final = 4 * limits.BLOCK_BYTES_MAX  # the masters are asked about this much data in one request
+_BATCH_BYTES: Final = 4 * limits.BLOCK_BYTES_MAX  # the masters are asked about this much data in one request
 
 #: Yields data in chunks of the given sizes.
 ReadChunks = Callable[[Sequence[int]], AsyncGenerator[bytes | bytearray]]
@@ -65,12 +68,12 @@ class BlockUpload:
         self._keep = keep
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_allowed = asyncio.Event()  # set once the masters have accepted the announcement, if there is one
-        self._held_bytes = 0
-        self._batch: list[_Span] = []  # the masters have not been asked about these
-        self._asked: set[bytes] = set()  # digests of the blocks that the masters have been asked about
-        self._missing: set[bytes] = set()  # digests of the blocks that are yet to be sent
-        self._root: list[tuple[FileBlock, bytes]] = []  # empty until `add_root`, then the root block with its data
+        self._may_upload = asyncio.Event()  # set once the masters have accepted the announcement, if there is one
+        self._reserved_bytes = 0
+        self._batch: list[_Span] = []  # the next batch, which is still growing
+        self._queried_digests: set[bytes] = set()  # the masters have been asked about these blocks
+        self._digests_to_upload: set[bytes] = set()  # the masters lack these blocks, and no upload of them has started
+        self._root: tuple[FileBlock, bytes] | None = None  # the root block with its data, once it has been added
 
     @asynccontextmanager
     async def under_way(self, announce: Callable[[], Awaitable[None]] | None = None) -> AsyncIterator[BlockUpload]:
@@ -80,13 +83,14 @@ class BlockUpload:
         """
         try:
             async with raising_first(), self._group:
-                self._start(self._announce(announce))
+                self._start_task(self._announce(announce))
                 yield self
-                self._send_batch()  # the last batch also asks whether the root is missing
+                self._flush_batch()  # the last batch also asks whether the root is missing
                 await asyncio.wait(self._tasks)
         finally:
-            self._release(self._held_bytes)
-        await self._store(self._root)  # only now, because the root must not refer to blocks that are not stored
+            self._release(self._reserved_bytes)
+        # The root goes last, because it must not refer to blocks that are not stored.
+        await self._store([] if self._root is None else [self._root])
 
     async def add(self, read: ReadChunks, lengths: Sequence[int]) -> tuple[FileBlock, ...]:
         """Add data as blocks of these `lengths`. Return all blocks in order, also those that the masters have."""
@@ -96,11 +100,11 @@ class BlockUpload:
         async with aclosing(read(span_sizes)) as chunks:
             for block_lengths in lengths_by_span:
                 span = await self._reserve(sum(block_lengths))
-                self._start(_hash(span, await anext(chunks), block_lengths))
+                self._start_task(_hash_span(span, await anext(chunks), block_lengths))
                 spans.append(span)
                 self._batch.append(span)
-                if sum(one.size for one in self._batch) >= _ASKED_BYTES:
-                    self._send_batch()
+                if sum(waiting.size for waiting in self._batch) >= _BATCH_BYTES:
+                    self._flush_batch()
             await anext(chunks, None)  # a reader may notice only at the end that a file has changed
         for span in spans:
             await span.is_hashed.wait()
@@ -108,15 +112,15 @@ class BlockUpload:
 
     async def add_packed(self, pieces: Sequence[bytes]) -> tuple[FileBlock, ...]:
         """Add each of `pieces` as one block."""
-        return await self.add(partial(_in_parts, b"".join(pieces)), [len(piece) for piece in pieces])
+        return await self.add(partial(_read_from_memory, b"".join(pieces)), [len(piece) for piece in pieces])
 
     async def add_root(self, packed: bytes) -> FileBlock:
         """Add the last block. It is sent after all others are stored, so it never refers to missing blocks."""
         block = await run_in_thread(block_of, packed)
-        self._root = [(block, packed)]
+        self._root = (block, packed)
         return block
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = start_in_group(self._group, work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -124,50 +128,54 @@ class BlockUpload:
     async def _announce(self, announce: Callable[[], Awaitable[None]] | None) -> None:
         if announce is not None:
             await announce()
-        self._is_allowed.set()
+        self._may_upload.set()
 
     async def _reserve(self, size: int) -> _Span:
         """Wait until `size` bytes of the shared memory are free, and return an empty span that holds them."""
         # An unsent batch holds memory. If every upload kept its batch while it waited for more, none could continue.
         if self._batch and not self._memory.has_room(size):
-            self._send_batch()
+            self._flush_batch()
         await self._memory.take(size)
-        self._held_bytes += size
+        self._reserved_bytes += size
         return _Span(size=size)
 
     def _release(self, size: int) -> None:
-        self._held_bytes -= size
+        self._reserved_bytes -= size
         self._memory.release(size)
 
-    def _send_batch(self) -> None:
-        self._start(self._send(self._batch, [block for block, _ in self._root]))
+    def _flush_batch(self) -> None:
+        """Start the upload of the current batch in the background, and begin a new batch."""
+        root_block = None if self._root is None else self._root[0]
+        self._start_task(self._upload_batch(self._batch, root_block))
         self._batch = []
 
-    async def _send(self, spans: Sequence[_Span], root: Sequence[FileBlock]) -> None:
-        """Ask which blocks of `spans` and `root` are missing. Upload those of `spans`; `under_way` uploads the root."""
-        blocks = list(root)
+    async def _upload_batch(self, spans: Sequence[_Span], root_block: FileBlock | None) -> None:
+        """Upload the missing blocks of `spans`. The query also covers `root_block`, which `under_way` uploads."""
+        blocks = [] if root_block is None else [root_block]
         for span in spans:
             await span.is_hashed.wait()
             blocks += span.blocks
-        # A block can occur in several batches. The first batch asks about it, and it is sent once: `_store` removes
-        # it from `_missing`.
-        unasked = [block for block in blocks if block.digest not in self._asked]
-        if unasked:
-            self._asked.update(block.digest for block in unasked)
-            self._missing.update(await self._requests.missing(unasked))
-        await self._is_allowed.wait()
-        await run_concurrently(*map(self._send_span, spans))
+        await self._query_missing(blocks)
+        await self._may_upload.wait()
+        await run_concurrently(*map(self._upload_span, spans))
 
-    async def _send_span(self, span: _Span) -> None:
+    async def _query_missing(self, blocks: Sequence[FileBlock]) -> None:
+        """Ask the masters which of `blocks` they lack. A block that an earlier batch has asked about is left out."""
+        new_blocks = [block for block in blocks if block.digest not in self._queried_digests]
+        if new_blocks:
+            self._queried_digests.update(block.digest for block in new_blocks)
+            self._digests_to_upload.update(await self._requests.missing(new_blocks))
+
+    async def _upload_span(self, span: _Span) -> None:
         await self._store(span.contents)
         span.contents.clear()
         self._release(span.size)
 
     async def _store(self, contents: Sequence[tuple[FileBlock, bytes]]) -> None:
         """Upload the blocks that the masters lack. At the same time, pass all the blocks to `keep`, if there is one."""
-        new = {block: data for block, data in contents if block.digest in self._missing}
-        self._missing.difference_update(block.digest for block in new)
-        jobs = [self._requests.put(block, data) for block, data in new.items()]
+        missing = {block: data for block, data in contents if block.digest in self._digests_to_upload}
+        self._digests_to_upload.difference_update(block.digest for block in missing)  # each is uploaded once
+        jobs = [self._requests.put(block, data) for block, data in missing.items()]
         if self._keep is not None and contents:
             jobs.append(run_in_thread(self._keep, contents))
         await run_concurrently(*jobs)
@@ -185,7 +193,7 @@ async def raising_first() -> AsyncIterator[None]:
         raise error from None
 
 
-async def _hash(span: _Span, data: bytes | bytearray, lengths: Sequence[int]) -> None:
+async def _hash_span(span: _Span, data: bytes | bytearray, lengths: Sequence[int]) -> None:
     hashed_pieces = ((block_of(piece), piece) for piece in _split(data, lengths))  # lazy, so it runs in the thread
     await run_in_thread(span.contents.extend, hashed_pieces)
     span.blocks = [block for block, _ in span.contents]
@@ -197,6 +205,6 @@ def _split(data: bytes | bytearray, lengths: Sequence[int]) -> Iterator[bytes]:
         yield bytes(memoryview(data)[begin:end])
 
 
-async def _in_parts(data: bytes, lengths: Sequence[int]) -> AsyncGenerator[bytes]:
+async def _read_from_memory(data: bytes, lengths: Sequence[int]) -> AsyncGenerator[bytes]:
     for piece in _split(data, lengths):
         yield piece

@@ -23,67 +23,73 @@ def run_service_in_thread(
     Yield the value that the service yields. An exception in the statement's body stops the service. If the service
     fails first, `when_failed` is called at once, and the service's exception is raised when the `with` statement exits.
     """
-    running = _ServiceThread(service, when_failed)
-    running.thread.start()
+    thread = _ServiceThread(service, when_failed)
+    thread.start()
     try:
-        yield running.made.result()
+        yield thread.service_value.result()
     except BaseException:
         # A failing service closes its sockets before its exception arrives here, so wait for its thread to finish.
-        running.leave(is_failed=True)
-        # If the service failed first, it has probably caused the block's exception, so raise the service's instead.
-        if running.failure is not None and not running.has_outlasted_block:
-            raise running.failure from None
+        thread.leave(is_failed=True)
+        # If the service failed first, it has probably caused the body's exception, so raise the service's instead.
+        if thread.service_error is not None and not thread.was_stopped_by_caller:
+            raise thread.service_error from None
         raise
-    running.leave(is_failed=False)
-    if running.failure is not None:
-        raise running.failure
+    thread.leave(is_failed=False)
+    if thread.service_error is not None:
+        raise thread.service_error
 
 
-class _BlockFailedError(Exception):
-    """Raised in a background thread to shut down its service, because the code that used the service in a `with`
-    statement raised an exception.
-    """
+class _BodyFailedError(Exception):
+    """Tells the service's context manager that the body of the caller's `with` statement has raised an exception."""
 
 
 class _ServiceThread(Generic[T]):
-    """The thread that runs a service, with the value that the service yielded and the exception that stopped it."""
+    """Enters `service` on an event loop in a new thread, and stays inside it until `leave` is called."""
 
     def __init__(self, service: AbstractAsyncContextManager[T], when_failed: Callable[[BaseException], object]) -> None:
-        self.made: Future[T] = Future()  # the value that the service yields
-        self.failure: BaseException | None = None
-        self.has_outlasted_block = False  # whether the service was still running when the `with` block ended
-        self.thread = threading.Thread(target=self._run, name="service", daemon=True)
         self._service = service
         self._when_failed = when_failed
-        self._left = asyncio.Event()  # set when the `with` block has ended
-        self._is_block_failed = False
+        self._thread = threading.Thread(target=self._run, name="service", daemon=True)
+
+        # Set by the service's thread.
         self._loop: asyncio.AbstractEventLoop | None = None
+        self.service_value: Future[T] = Future()  # what the service yields, or the error with which it fails to start
+        self.service_error: BaseException | None = None
+        self.was_stopped_by_caller = False  # the service was still running when the request to stop arrived
+
+        # Set by `leave`.
+        self._stop_requested = asyncio.Event()
+        self._has_body_failed = False
+
+    def start(self) -> None:
+        self._thread.start()
 
     def leave(self, *, is_failed: bool) -> None:
-        """Stop the asyncio service that runs in this background thread, and wait for the thread to exit."""
+        """Stop the service, and wait for its thread to exit. With `is_failed`, the service sees an exception."""
         assert self._loop is not None, "the service thread has started"
-        self._is_block_failed = is_failed
+        self._has_body_failed = is_failed
         with suppress(RuntimeError):  # the event loop has already closed
-            self._loop.call_soon_threadsafe(self._left.set)
-        self.thread.join()
+            self._loop.call_soon_threadsafe(self._stop_requested.set)
+        self._thread.join()
 
     def _run(self) -> None:
         try:
-            asyncio.run(self._live())
-        except _BlockFailedError:
-            pass
-        except BaseException as error:  # re-raised in the command's thread
-            self.failure = error
-            if self.made.done():
+            asyncio.run(self._serve_until_stopped())
+        except _BodyFailedError:
+            pass  # the caller's thread has the real exception
+        except BaseException as error:  # re-raised in the caller's thread
+            self.service_error = error
+            has_started = self.service_value.done()
+            if has_started:
                 self._when_failed(error)
             else:
-                self.made.set_exception(error)
+                self.service_value.set_exception(error)
 
-    async def _live(self) -> None:
+    async def _serve_until_stopped(self) -> None:
         self._loop = asyncio.get_running_loop()
-        async with signals.unwrap_exception_group(), self._service as made:
-            self.made.set_result(made)
-            await self._left.wait()
-            self.has_outlasted_block = True
-            if self._is_block_failed:
-                raise _BlockFailedError
+        async with signals.unwrap_exception_group(), self._service as value:
+            self.service_value.set_result(value)
+            await self._stop_requested.wait()
+            self.was_stopped_by_caller = True
+            if self._has_body_failed:
+                raise _BodyFailedError

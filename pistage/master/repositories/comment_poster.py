@@ -8,12 +8,13 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
 
 from pistage.core import limits
 from pistage.core.commands import RecordComment
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository
-from pistage.errors import TRANSIENT_CODES
+from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.comment_details import CommentSources
 from pistage.master.repositories.comment_text import comment_text
@@ -30,6 +31,14 @@ log = logging.getLogger(__name__)
 # read again after this time, and repaired if necessary.
 _RECHECK_S = 30.0
 _NEVER = math.inf  # the time of a recheck that is not needed
+
+
+class _PostReason(Enum):
+    """Why a comment is due to be posted."""
+
+    CHANGED = auto()  # it is new, or differs from what was posted last
+    RETRY = auto()  # the last post failed
+    RECHECK = auto()  # it is unchanged, and was posted `_RECHECK_S` ago
 
 
 class _LastPost(Frozen, kw_only=False):
@@ -61,13 +70,13 @@ class CommentPoster:
         self._remotes = remotes
         self._url_of = url_of
         self._sources = sources
-        self._last: dict[str, _LastPost] = {}  # by ref
+        self._last_posts: dict[str, _LastPost] = {}  # by ref
         self.probes = RetryProbes()
 
     @property
     def recheck_at(self) -> float:
         """Return the monotonic time at which `post` has to recheck a comment, or infinity if there is none."""
-        return min((one.recheck_at for one in self._last.values()), default=_NEVER)
+        return min((one.recheck_at for one in self._last_posts.values()), default=_NEVER)
 
     async def post(self, repository: StoredRepository, *, is_retry: bool = True) -> frozenset[str]:
         """Update the comments that are due, and return the ids of the runs whose progress changes a comment.
@@ -82,7 +91,7 @@ class CommentPoster:
         if repository.settings.has_comments and is_current:
             async with self._replica.reader.single() as snapshot:
                 refs = await comment_queries.open_refs(snapshot, repository.id)
-        self._last = {ref: self._last[ref] for ref in refs if ref in self._last}
+        self._last_posts = {ref: self._last_posts[ref] for ref in refs if ref in self._last_posts}
         for ref in self.probes.begin_round(refs):
             unfinished |= await self._post_if_due(repository, ref, is_retry=is_retry)
         return frozenset(unfinished)
@@ -92,44 +101,53 @@ class CommentPoster:
         async with self._replica.reader.snapshot() as snapshot:
             found = await comment_queries.open_comment(snapshot, repository, ref)
         if found is None:
-            self._last.pop(ref, None)
+            self._last_posts.pop(ref, None)
             return set()
         comment, known_problem = found
-        last = self._last.get(ref)
-        is_recheck = False
-        if last is not None and last.has_failed:
-            is_due = is_retry and self.probes.admits(ref)
-        elif last is not None and last.comment == comment:  # unchanged since it was posted
-            is_recheck = True
-            is_due = time.monotonic() >= last.recheck_at
-        else:  # new or changed
-            is_due = True
-        if is_due:
-            self._last[ref] = await self._post_and_record(repository, comment, known_problem, is_recheck=is_recheck)
+        reason = self._reason_to_post(ref, comment, may_retry=is_retry)
+        if reason is not None:
+            self._last_posts[ref] = await self._post_and_record(repository, comment, known_problem, reason)
         return comment.unfinished_runs
 
+    def _reason_to_post(self, ref: str, comment: OpenComment, *, may_retry: bool) -> _PostReason | None:
+        """Return why the comment of `ref` must be posted now, or None if it is not due."""
+        last = self._last_posts.get(ref)
+        if last is None:
+            return _PostReason.CHANGED
+        if last.has_failed:
+            return _PostReason.RETRY if may_retry and self.probes.admits(ref) else None
+        if last.comment != comment:
+            return _PostReason.CHANGED
+        return _PostReason.RECHECK if time.monotonic() >= last.recheck_at else None
+
     async def _post_and_record(
-        self, repository: StoredRepository, comment: OpenComment, known_problem: str, *, is_recheck: bool
+        self, repository: StoredRepository, comment: OpenComment, known_problem: str, reason: _PostReason
     ) -> _LastPost:
         """Post a comment, and record in the state if it is now final, or if its error differs from `known_problem`."""
         ref = comment.pull_request.ref
         error = await problem_of(self._send(repository, comment))
-        if error is None:
-            is_over = is_recheck  # posting ends with a successful recheck
-        else:
-            # It also ends with a permanent error that occurs long after the last run has ended.
-            is_over = self._has_ended_long_ago(comment) and error.code not in TRANSIENT_CODES
+        is_final = self._needs_no_further_post(comment, reason, error) and not comment.unfinished_runs
         self.probes.note(ref, error)
+
         problem = str(error or "")[: limits.REASON_CHARS_MAX]
-        is_final = is_over and not comment.unfinished_runs
         if problem and problem != known_problem:
             log.warning("repository=%s cannot post the comment of %s: %s", repository.name, ref, problem)
         if is_final or problem != known_problem:
-            record = partial(RecordComment, repository_id=repository.id, ref=ref, fence=comment.fence)
-            await self._replica.propose(record(problem=problem, is_final=is_final))
-        needs_recheck = error is None and not is_recheck
+            await self._replica.propose(
+                RecordComment(
+                    repository_id=repository.id, ref=ref, fence=comment.fence, problem=problem, is_final=is_final
+                )
+            )
+
+        needs_recheck = error is None and reason is not _PostReason.RECHECK
         recheck_at = time.monotonic() + _RECHECK_S if needs_recheck else _NEVER
         return _LastPost(comment, recheck_at=recheck_at, has_failed=error is not None)
+
+    def _needs_no_further_post(self, comment: OpenComment, reason: _PostReason, error: PistageError | None) -> bool:
+        """Return whether a post was a successful recheck, or failed permanently long after the last run ended."""
+        if error is None:
+            return reason is _PostReason.RECHECK
+        return self._has_ended_long_ago(comment) and error.code not in TRANSIENT_CODES
 
     def _has_ended_long_ago(self, comment: OpenComment) -> bool:
         ended_at = max([comment.at, *(run.finished_at or 0 for run in comment.runs)])
@@ -137,20 +155,20 @@ class CommentPoster:
 
     async def _send(self, repository: StoredRepository, comment: OpenComment) -> None:
         """Make the oldest own comment match `comment`, or create it, and delete duplicates."""
-        at_forge = await self._remotes.at_forge(repository)
-        if at_forge is None:
+        provider = await self._remotes.at_forge(repository)
+        if provider is None:
             return
         number = comment.pull_request.number
-        listed = await at_forge.fetch_own_comments(number)
+        listed = await provider.fetch_own_comments(number)
         marker, body = await self._render(repository, comment)
-        own = [one for one in listed if one.body.startswith(marker)]
+        own_comments = [one for one in listed if one.body.startswith(marker)]
         await self._replica.confirm_leadership()  # a deposed leader may not know of a newer head
-        if own and own[0].body.split() != body.split():  # providers normalize white space
-            await at_forge.post_comment(number, body, own[0].id)
-        elif not own and comment.runs:
-            await at_forge.post_comment(number, body)
-        for duplicate in own[1:]:
-            await at_forge.delete_comment(number, duplicate.id)
+        if own_comments and own_comments[0].body.split() != body.split():  # providers normalize white space
+            await provider.post_comment(number, body, own_comments[0].id)
+        elif not own_comments and comment.runs:
+            await provider.post_comment(number, body)
+        for duplicate in own_comments[1:]:
+            await provider.delete_comment(number, duplicate.id)
 
     async def _render(self, repository: StoredRepository, comment: OpenComment) -> tuple[str, str]:
         """Return the hidden marker and the whole text. The marker is a digest, because project names are private."""

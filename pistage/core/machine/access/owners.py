@@ -95,34 +95,51 @@ _TAKEOVERS: Final = {
 #: An SQL expression that is true if the user named ?1 is a row's `owner`, or is in its `known_by` list. Insert the
 #: table's name with `format`, as in `HAS_SEEN.format("token")`.
 HAS_SEEN: Final = "(?1 = {0}.owner OR ?1 IN (SELECT value FROM json_each({0}.known_by)))"
-#: Selects the objects that depend on a user's roles. ?1 is the user's name, and ?2 is the current time. The columns are
-#: the fields of `Dependent`: kind, project, name, id, needs and is_transferable (1 or 0). There is one SELECT for each
-#: kind. `ORDER BY 2, 1, 3, 4` sorts by project, kind, name and id. Some kinds have special rules:
-#:
-#: - schedule: those of a repository are left out, because they count as part of the repository.
-#: - receiver: a notification channel is not transferable. Its URL may belong to the departing user, and only a human
-#:   can replace it.
-#: - run: only unfinished runs count. A run is transferable unless it was started through the API or as a retry.
-#: - token: these are the unexpired tokens of other users that ?1 has seen. Only a service account's token is
-#:   transferable. A token needs the role admin if it is limited to a project, and belongs to a service account that is
-#:   no cluster administrator. Any other token needs the role operator.
-#: - join_token and invitation: these are the unexpired ones that ?1 has created. They have neither project nor id.
-DEPENDENTS: Final = f"""
+# The parts of `DEPENDENTS` follow. Each selects the fields of `Dependent`: kind, project, name, id, needs and
+# is_transferable (1 or 0).
+_REPOSITORIES: Final = f"""
 SELECT 'repository', project, name, id, 'editor', 1 FROM repository WHERE {HAS_SEEN.format("repository")}
-UNION ALL SELECT 'schedule', project, name, id, 'editor', 1 FROM schedule WHERE repository_id IS NULL
+"""
+# The schedules of a repository are left out, because they count as part of the repository.
+_SCHEDULES: Final = f"""
+SELECT 'schedule', project, name, id, 'editor', 1 FROM schedule WHERE repository_id IS NULL
   AND {HAS_SEEN.format("schedule")}
-UNION ALL SELECT 'webhook', project, name, id, 'editor', 1 FROM webhook WHERE {HAS_SEEN.format("webhook")}
-UNION ALL SELECT 'after', project, definition, id, 'editor', 1 FROM after_rule WHERE {HAS_SEEN.format("after_rule")}
-UNION ALL SELECT 'receiver', project, name, name, 'editor', 0 FROM receiver WHERE {HAS_SEEN.format("receiver")}
-UNION ALL SELECT 'run', project, name || '#' || number, id, 'editor',
+"""
+_WEBHOOKS: Final = f"""
+SELECT 'webhook', project, name, id, 'editor', 1 FROM webhook WHERE {HAS_SEEN.format("webhook")}
+"""
+_AFTER_RULES: Final = f"""
+SELECT 'after', project, definition, id, 'editor', 1 FROM after_rule WHERE {HAS_SEEN.format("after_rule")}
+"""
+# A notification channel is not transferable. Its URL may belong to the departing user, and only a human can replace it.
+_CHANNELS: Final = f"""
+SELECT 'receiver', project, name, name, 'editor', 0 FROM receiver WHERE {HAS_SEEN.format("receiver")}
+"""
+# A run is transferable unless it was started through the API or as a retry.
+_UNFINISHED_RUNS: Final = f"""
+SELECT 'run', project, name || '#' || number, id, 'editor',
     IIF(json_valid(started_by), json_extract(started_by, '$.kind') NOT IN ('api', 'retry'), 0)
   FROM run WHERE state IN ('pending', 'queued', 'running') AND {HAS_SEEN.format("run")}
-UNION ALL SELECT 'token', COALESCE(project, ''), id || ' of ' || user, id,
+"""
+# Only a service account's token is transferable. A token needs the role admin if it is limited to a project, and
+# belongs to a service account that is no cluster administrator. Any other token needs the role operator.
+_TOKENS_OF_OTHERS: Final = f"""
+SELECT 'token', COALESCE(project, ''), id || ' of ' || user, id,
     IIF(project IS NOT NULL AND kind = 'service' AND NOT is_operator, 'admin', '{OPERATOR}'), kind = 'service'
   FROM token JOIN user ON user.name = token.user WHERE user != ?1 AND ends_at > ?2 AND {HAS_SEEN.format("token")}
-UNION ALL SELECT 'join_token', '', SUBSTR(digest, 1, 12), '', '{OPERATOR}', 0
+"""
+# Join tokens and invitations have neither a project nor an id.
+_JOIN_TOKENS: Final = f"""
+SELECT 'join_token', '', SUBSTR(digest, 1, 12), '', '{OPERATOR}', 0
   FROM agent_invitation WHERE owner = ?1 AND ends_at > ?2
-UNION ALL SELECT 'invitation', '', owner, '', '{OPERATOR}', 0 FROM login_link WHERE inviter = ?1 AND ends_at > ?2
+"""
+_INVITATIONS: Final = f"""
+SELECT 'invitation', '', owner, '', '{OPERATOR}', 0 FROM login_link WHERE inviter = ?1 AND ends_at > ?2
+"""
+#: Selects the objects that depend on the roles of the user named ?1 at the time ?2, by project, kind, name and id.
+DEPENDENTS: Final = f"""
+{_REPOSITORIES} UNION ALL {_SCHEDULES} UNION ALL {_WEBHOOKS} UNION ALL {_AFTER_RULES} UNION ALL {_CHANNELS}
+UNION ALL {_UNFINISHED_RUNS} UNION ALL {_TOKENS_OF_OTHERS} UNION ALL {_JOIN_TOKENS} UNION ALL {_INVITATIONS}
 ORDER BY 2, 1, 3, 4
 """
 #: For each kind of object, selects the creators of the API token that set the object up, given its project and name.
@@ -157,16 +174,12 @@ class Dependent(Frozen, kw_only=False):
 
     @staticmethod
     def of(row: Sequence[Any]) -> Dependent:
-        """Decode a row of the `DEPENDENTS` query, which lists objects, such as schedules, that stop if their creator
-        loses a role.
-        """
+        """Decode a row of the `DEPENDENTS` query."""
         kind, project, name, object_id, needs, is_transferable = row[:6]
         return Dependent(DependentKind(kind), project, name, object_id, needs, bool(is_transferable))
 
     def is_allowed_to(self, account: Account) -> bool:
-        """Return whether `account` has the role that the owner of this object, such as a schedule or webhook, needs for
-        it to work.
-        """
+        """Return whether `account` has the role that the owner of this object needs."""
         return _rank_of(account, self.project) >= _RANKS[self.needs]
 
 
@@ -188,14 +201,14 @@ def stopped_dependents(
     if after is None:
         return candidates
     stopped = []
-    for one in candidates:
-        if one.is_allowed_to(after) or one.id in kept_after:
+    for dependent in candidates:
+        if dependent.is_allowed_to(after) or dependent.id in kept_after:
             continue
         # The object cannot work afterwards. Report it only if this change is the cause.
-        loses_exemption = one.id in kept_before
-        loses_rank = _rank_of(after, one.project) < _rank_of(before, one.project)
+        loses_exemption = dependent.id in kept_before
+        loses_rank = _rank_of(after, dependent.project) < _rank_of(before, dependent.project)
         if loses_exemption or loses_rank:
-            stopped.append(one)
+            stopped.append(dependent)
     return stopped
 
 
@@ -279,9 +292,9 @@ def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None
     The name is also replaced in the lists of users who have seen a credential, and in the approver lists of secrets
     and environments (`approved_by`). `also` lists further database columns to update, as `table.column`.
     """
-    for table, column in (one.split(".") for one in (*OF_DEPENDENT, *OF_SETTING, *also)):
+    for table, column in (qualified_name.split(".") for qualified_name in (*OF_DEPENDENT, *OF_SETTING, *also)):
         tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {column} = ?", (new, name))
-    for table, column in (one.split(".") for one in OF_CREDENTIAL):
+    for table, column in (qualified_name.split(".") for qualified_name in OF_CREDENTIAL):
         # ?1 is the old name and ?2 the new one. Both include their JSON quotes, so that "ann" does not match "anna".
         sql = f"UPDATE {table} SET {column} = REPLACE({column}, ?1, ?2) WHERE INSTR({column}, ?1)"
         tx.db.execute(sql, (json.dumps(name), json.dumps(new)))
@@ -304,7 +317,7 @@ def _rename_in_followed(tx: Transaction, name: str, new: str) -> None:
     """Replace a user's name among the `owners` in each Git provider's `followed` list."""
     for (text,) in tx.db.execute(_FOLLOWING, (json.dumps(name),)).fetchall():
         forge: Forge = codec.from_json(Forge, text)
-        followed = tuple(replace(one, owners=_renamed(one.owners, name, new)) for one in forge.followed)
+        followed = tuple(replace(pattern, owners=_renamed(pattern.owners, name, new)) for pattern in forge.followed)
         tx.db.execute(
             "UPDATE forge SET spec = ? WHERE spec = ?", (codec.to_json(Forge, replace(forge, followed=followed)), text)
         )

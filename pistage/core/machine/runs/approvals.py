@@ -37,7 +37,7 @@ from pistage.core.reasons import Reason, ReasonCode
 from pistage.errors import Code, PistageError
 
 
-class _Asked(NamedTuple):
+class _Request(NamedTuple):
     """An approval request, as stored in the `approval` table."""
 
     position: int
@@ -50,13 +50,13 @@ class _Asked(NamedTuple):
     first_approver: str | None
 
 
-_ASKED: Final = f"SELECT {', '.join(_Asked._fields)} FROM approval WHERE run_id = ? AND task = ?"
+_REQUEST: Final = f"SELECT {', '.join(_Request._fields)} FROM approval WHERE run_id = ? AND task = ?"
 _DECIDE: Final = """
 UPDATE approval SET state = ?, decided_at = ?, decided_by = ?, approver = ?, comment = ?, inputs = ?
 WHERE run_id = ? AND position = ? AND state = 'waiting'
 """
 # Records the first of two approvals. The request keeps waiting.
-_FIRST: Final = "UPDATE approval SET first_approver = ?, inputs = ? WHERE run_id = ? AND position = ?"
+_RECORD_FIRST_APPROVAL: Final = "UPDATE approval SET first_approver = ?, inputs = ? WHERE run_id = ? AND position = ?"
 # Expires a waiting approval if its time is over. ?1 is the current time, ?2 the run's id, and ?3 the task's position.
 _EXPIRE: Final = """
 UPDATE approval SET state = 'expired', decided_at = ?1
@@ -64,7 +64,7 @@ WHERE run_id = ?2 AND position = ?3 AND state = 'waiting' AND until <= ?1 RETURN
 """
 # Selects the approvals in `:state` that hold back the runs of a fork's commit, which is the commit of `:run_id`.
 _OF_SAME_COMMIT: Final = f"SELECT run.id, position, task {approval_requests.OF_SAME_COMMIT}"
-_AGAIN: Final = "once the run has finished, pistage retry requests approval again"
+_RETRY_HINT: Final = "once the run has finished, pistage retry requests approval again"
 
 
 def carry_out(tx: Transaction, command: c.ApprovalCommand) -> dict[str, object]:
@@ -85,44 +85,68 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     In the result, `is_new` is false if the command recorded no new decision, and `audited` has details for the audit
     log.
     """
-    row = tx.db.execute(_ASKED, (command.run_id, command.task)).fetchone()
-    if row is None:
-        message = f"the task {command.task!r} does not wait for an approval"
-        raise PistageError(Code.CONFLICT, message, hint="pistage approve lists the waiting tasks; see also pistage why")
-    asked = _Asked(*row)
-    inputs = codec.canonical_json(dict(command.inputs))
-    verdict = ApprovalState.APPROVED if command.is_approved else ApprovalState.REJECTED
-    is_repeated = (asked.state, asked.decided_by, asked.inputs) == (verdict, command.owner, inputs)
+    request = _load_request(tx, command)
+    inputs = _inputs_json(command)
+    is_repeated = (request.state, request.decided_by, request.inputs) == (_verdict_of(command), command.owner, inputs)
     if is_repeated:
         return {"is_new": False}
-    _refuse_unless_open(asked, command.task, tx.at)
-    task = TaskKey(command.run_id, asked.position, command.task)
+    _refuse_unless_open(request, command.task, tx.at)
+
+    task = TaskKey(command.run_id, request.position, command.task)
     review = None
     if command_version(tx.db) >= versions.PUSHES_SINCE:  # only then do runs record who pushed
         review = approval_requests.review(tx, task)
-        asked = asked._replace(terms=codec.to_json(ApprovalTerms, review.terms))  # `asked` was read before the review
-    who = _approver_json(_approver(tx, command, asked, review))
-    change = secret_versions.change_of(tx.db, task) if command.is_approved else ""
-    if change:
+        request = request._replace(terms=codec.to_json(ApprovalTerms, review.terms))  # the review may add starters
+    approver_json = _approver_json(_authorized_approver(tx, command, request, review))
+
+    # Effect 1: a secret has changed.
+    if command.is_approved and (change := secret_versions.change_of(tx.db, task)):
         approval_requests.ask_again(tx, task, change)
         return {"is_new": False, "change": change, "audited": {"asked_again": change}}
+
+    # Effect 2: the first of two approvals.
     audited = {"unknown_starter": review.starters.unknown} if review and review.starters.unknown else {}
-    if command.is_approved and review is not None and _needs_second_approver(tx, command, asked, review):
-        tx.db.execute(_FIRST, (command.owner, inputs, *task.id))
+    if command.is_approved and review is not None and _needs_second_approver(tx, command, request, review):
+        tx.db.execute(_RECORD_FIRST_APPROVAL, (command.owner, inputs, *task.id))
         approval_requests.review(tx, task)  # updates the task's wait reason, which now names the first approver
-        return {"is_new": asked.first_approver != command.owner, "audited": audited | {"approver": "first of two"}}
-    for key in _decided_together(tx, task, asked):
-        tx.db.execute(_DECIDE, (verdict, tx.at, command.owner, who, command.comment, inputs, *key.id))
-        tx.record(key.run_id, f"approval_{verdict}", task=key.name, owner=command.owner, comment=command.comment)
-        if command.is_approved:
-            _release(tx, key)
-        else:
-            _cancel(tx, key, ReasonCode.APPROVAL_REJECTED.of(by=command.owner, comment=command.comment))
-    return {"is_new": True} | ({"audited": audited} if audited else {})
+        return {"is_new": request.first_approver != command.owner, "audited": audited | {"approver": "first of two"}}
+
+    # Effect 3: the final decision.
+    for key in _decided_together(tx, task, request):
+        _apply_final_decision(tx, command, key, approver_json, inputs)
+    return {"is_new": True, "audited": audited} if audited else {"is_new": True}
+
+
+def _load_request(tx: Transaction, command: c.DecideApproval) -> _Request:
+    row = tx.db.execute(_REQUEST, (command.run_id, command.task)).fetchone()
+    if row is None:
+        message = f"the task {command.task!r} does not wait for an approval"
+        raise PistageError(Code.CONFLICT, message, hint="pistage approve lists the waiting tasks; see also pistage why")
+    return _Request(*row)
+
+
+def _verdict_of(command: c.DecideApproval) -> ApprovalState:
+    return ApprovalState.APPROVED if command.is_approved else ApprovalState.REJECTED
+
+
+def _inputs_json(command: c.DecideApproval) -> str:
+    return codec.canonical_json(dict(command.inputs))
+
+
+def _apply_final_decision(
+    tx: Transaction, command: c.DecideApproval, key: TaskKey, approver_json: str, inputs: str
+) -> None:
+    verdict = _verdict_of(command)
+    tx.db.execute(_DECIDE, (verdict, tx.at, command.owner, approver_json, command.comment, inputs, *key.id))
+    tx.record(key.run_id, f"approval_{verdict}", task=key.name, owner=command.owner, comment=command.comment)
+    if command.is_approved:
+        _release(tx, key)
+    else:
+        _cancel(tx, key, ReasonCode.APPROVAL_REJECTED.of(by=command.owner, comment=command.comment))
 
 
 def _needs_second_approver(
-    tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.ApprovalReview
+    tx: Transaction, command: c.DecideApproval, request: _Request, review: approval_requests.ApprovalReview
 ) -> bool:
     """Return whether a task must wait for a second approver after the approval in `command`.
 
@@ -137,37 +161,37 @@ def _needs_second_approver(
     if not review.takes_two:
         return False
     # Outside strict projects, one approver is enough if their linked accounts prove that they are not a starter.
-    if not is_strict(tx.db, asked.project) and review.starters.are_other_than(tx.db, command.owner):
+    if not is_strict(tx.db, request.project) and review.starters.are_other_than(tx.db, command.owner):
         return False
     # An earlier approval counts only if it came from another user, who is not a known starter.
-    has_valid_first_approval = asked.first_approver not in {None, command.owner, *review.terms.starters}
+    has_valid_first_approval = request.first_approver not in {None, command.owner, *review.terms.starters}
     if not has_valid_first_approval:
         return True
-    if asked.inputs != codec.canonical_json(dict(command.inputs)):
-        message = f"{asked.first_approver} has approved the task {command.task!r} with other inputs"
+    if request.inputs != _inputs_json(command):
+        message = f"{request.first_approver} has approved the task {command.task!r} with other inputs"
         raise PistageError(Code.CONFLICT, message, hint="give the same inputs (see pistage show), or reject the task")
     return False
 
 
-def _decided_together(tx: Transaction, key: TaskKey, asked: _Asked) -> list[TaskKey]:
+def _decided_together(tx: Transaction, key: TaskKey, request: _Request) -> list[TaskKey]:
     """Return the tasks that a decision covers: `key`, or for a fork's commit, the waiting approvals of all its runs."""
-    if not codec.from_json(ApprovalTerms, asked.terms).is_of_fork:
+    if not codec.from_json(ApprovalTerms, request.terms).is_of_fork:
         return [key]
     rows = tx.db.execute(_OF_SAME_COMMIT, {"run_id": key.run_id, "state": ApprovalState.WAITING}).fetchall()
     return [TaskKey(*row) for row in rows]
 
 
-def _refuse_unless_open(asked: _Asked, task: str, at: int) -> None:
-    if asked.decided_by is not None:
-        raise PistageError(Code.CONFLICT, f"{asked.decided_by} has {asked.state} the task {task!r} already")
-    if asked.state == ApprovalState.WITHDRAWN:
-        raise PistageError(Code.CONFLICT, f"the task {task!r} has ended without an approval", hint=_AGAIN)
-    if asked.state == ApprovalState.EXPIRED or asked.until <= at:
-        raise PistageError(Code.CONFLICT, f"the time to approve the task {task!r} is over", hint=_AGAIN)
+def _refuse_unless_open(request: _Request, task: str, at: int) -> None:
+    if request.decided_by is not None:
+        raise PistageError(Code.CONFLICT, f"{request.decided_by} has {request.state} the task {task!r} already")
+    if request.state == ApprovalState.WITHDRAWN:
+        raise PistageError(Code.CONFLICT, f"the task {task!r} has ended without an approval", hint=_RETRY_HINT)
+    if request.state == ApprovalState.EXPIRED or request.until <= at:
+        raise PistageError(Code.CONFLICT, f"the time to approve the task {task!r} is over", hint=_RETRY_HINT)
 
 
-def _approver(
-    tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.ApprovalReview | None
+def _authorized_approver(
+    tx: Transaction, command: c.DecideApproval, request: _Request, review: approval_requests.ApprovalReview | None
 ) -> Approver:
     """Look up the role and groups of the caller who is approving or rejecting a task, and return them.
 
@@ -175,32 +199,32 @@ def _approver(
     """
     stored_account = account_of(tx.db, command.owner)
     # In a strict project, `as_approver` removes the single sign-on groups that have expired.
-    account = as_approver(stored_account, is_strict=is_strict(tx.db, asked.project), at=tx.at)
+    account = as_approver(stored_account, is_strict=is_strict(tx.db, request.project), at=tx.at)
     # The role is capped at `role_max`, the highest that the caller's credential allows.
-    who = approver_of(command.owner, account, asked.project, command.role_max)
-    terms: ApprovalTerms = codec.from_json(ApprovalTerms, asked.terms)
+    approver = approver_of(command.owner, account, request.project, command.role_max)
+    terms: ApprovalTerms = codec.from_json(ApprovalTerms, request.terms)
     demands = approval_requests.demands_of(
-        tx.db, TaskKey(command.run_id, asked.position, command.task), asked.project, terms
+        tx.db, TaskKey(command.run_id, request.position, command.task), request.project, terms
     )
     # In a cluster without human users, the cluster token is exempt from the terms, though not from the demands.
     has_human_users = approval_requests.has_people(tx.db)
-    refusal = refusal_of(who, terms, demands, has_people=has_human_users)
+    refusal = refusal_of(approver, terms, demands, has_people=has_human_users)
     if refusal is not None:
         # If too few users can give this approval at all, the hint says so and tells what to do.
-        shortage = "" if review is None else approval_requests.shortage_of(tx, asked.project, review)
+        shortage = "" if review is None else approval_requests.shortage_of(tx, request.project, review)
         if shortage:
             refusal.hint = shortage
         raise refusal
-    return who
+    return approver
 
 
-def _approver_json(who: Approver) -> str:
+def _approver_json(approver: Approver) -> str:
     """Serialize an approver to JSON.
 
     An empty `former_names` is omitted, to match what masters of command version 4 store.
     """
-    fields = codec.to_jsonable(Approver, who)
-    if not who.former_names:
+    fields = codec.to_jsonable(Approver, approver)
+    if not approver.former_names:
         fields.pop("former_names", None)
     return codec.canonical_json(fields)
 

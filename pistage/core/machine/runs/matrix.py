@@ -47,29 +47,31 @@ MATRIX_NAME: Final = """
 #: SQL expression for queries on `task`: the run and position that hold the task's attempts and artifacts. For a task
 #: that was carried over or reused, these are the original task's.
 ORIGINAL_TASK: Final = "(COALESCE(task.kept_from, task.run_id), COALESCE(task.kept_position, task.position))"
-# Creates a job as a copy of its matrix's row, which is at the position `:matrix`. A column is copied unchanged unless
-# it gets a named parameter or one of these values:
-# - `0, 0, '{}'` reset `ready_at`, `attempts` and `failures`.
-# - The matrix's own `position` becomes the job's `leg_of`.
-# - The last `''` is `spec`. It is empty, so that the job uses the matrix's plan (see `SPEC`).
+# Creates a job from its matrix's row, which is at the position `:matrix`. The columns are in three groups: those
+# that differ between jobs, those that start afresh, and those that are copied. `spec` stays empty (see `SPEC`).
 _MAKE: Final = """
-INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes, demand,
-                  queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, ready_at, attempts,
-                  failures, finished_at, leg_of, call_of, may_fail, reuse_state, volume_loss, slot, spec)
-SELECT run_id, :position, :name, :state, :reason, needs, run_when, :is_skipped, gang, has_volumes, :demand,
-       queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, 0, 0, '{}', :finished_at,
-       position, call_of, :may_fail, reuse_state, volume_loss, slot, ''
+INSERT INTO task (
+  position, name, state, reason, is_skip_planned, demand, finished_at, may_fail,
+  leg_of, ready_at, attempts, failures,
+  run_id, needs, run_when, gang, has_volumes, queue_timeout_ms, cancel_reason, cleanup_until,
+  cpus_milli, memory_bytes, gpus, call_of, reuse_state, volume_loss, slot, spec)
+SELECT
+  :position, :name, :state, :reason, :is_skipped, :demand, :finished_at, :may_fail,
+  position AS leg_of, 0 AS ready_at, 0 AS attempts, '{}' AS failures,
+  run_id, needs, run_when, gang, has_volumes, queue_timeout_ms, cancel_reason, cleanup_until,
+  cpus_milli, memory_bytes, gpus, call_of, reuse_state, volume_loss, slot, ''
 FROM task WHERE run_id = :run_id AND position = :matrix
 """
+_DEMAND_AND_MAY_FAIL: Final = "SELECT demand, may_fail FROM task WHERE run_id = ? AND position = ?"
 # Stores the values of a job's runtime expressions (`late`, from `leg.values`) and its matrix values (`matrix`, from
 # `leg.matrix`). The job has no outputs yet.
-_KEEP_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"
-_TAKEN: Final = "SELECT name, position FROM task WHERE run_id = ?"
+_INSERT_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"
+_NAMES_AND_POSITIONS: Final = "SELECT name, position FROM task WHERE run_id = ?"
 # Selects four facts from which a task's demand is computed again:
 # - the run's commit, and its Git event;
 # - whether the current demand lists `dates`, the agent feature that provides variables with the run's logical date;
 # - whether the run is remote, which means that it runs a user's uploaded working tree.
-_OF_RUN: Final = f"""
+_RUN_FACTS: Final = f"""
 SELECT git_commit, git_event,
   EXISTS (SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{{}}'), '$.features') WHERE value = 'dates'),
   {IS_REMOTE}
@@ -82,17 +84,17 @@ SELECT other.position, other.spec FROM task JOIN task AS other
 ON other.run_id = task.run_id AND (other.position = task.position OR other.gang = task.gang AND other.leg_of IS NULL)
 WHERE task.run_id = ? AND task.position = ? ORDER BY other.position
 """
-_OPEN: Final = "('pending', 'queued', 'running')"
+_UNFINISHED_STATES: Final = "('pending', 'queued', 'running')"
 # Selects a job's matrix, whether the job itself may fail, and whether any job of the matrix is unfinished.
 _MATRIX_OF: Final = f"""
 SELECT matrix.position, matrix.name, matrix.fails_fast, leg.may_fail IS 1,
-  EXISTS (SELECT 1 FROM task WHERE run_id = leg.run_id AND leg_of = leg.leg_of AND state IN {_OPEN})
+  EXISTS (SELECT 1 FROM task WHERE run_id = leg.run_id AND leg_of = leg.leg_of AND state IN {_UNFINISHED_STATES})
 FROM task AS leg JOIN task AS matrix ON matrix.run_id = leg.run_id AND matrix.position = leg.leg_of
 WHERE leg.run_id = ? AND leg.position = ?
 """
 # How many more jobs of a matrix may start: its limit, minus the jobs that are queued or running, minus the pending
 # jobs whose `wait` has begun.
-_ROOM: Final = """
+_FREE_SLOTS: Final = """
 SELECT matrix.legs_max
   - (SELECT COUNT(*) FROM task
      WHERE run_id = matrix.run_id AND leg_of = matrix.position AND state IN ('queued', 'running'))
@@ -102,17 +104,19 @@ FROM task AS matrix WHERE matrix.run_id = ? AND matrix.position = ?
 """
 # The next jobs to start. `reuse_state` is NULL for a job without `reuse`. A job with `reuse` starts only after a miss,
 # when it is known that there is no result to reuse.
-_NEXT: Final = """
+_NEXT_JOBS: Final = """
 SELECT position, name FROM task WHERE run_id = ? AND leg_of = ? AND state = 'pending' AND wait_until IS NULL
 AND COALESCE(reuse_state, 'miss') = 'miss' ORDER BY position LIMIT ?
 """
-_ENDS: Final = "SELECT name, state, reason, may_fail IS 1 FROM task WHERE run_id = ? AND leg_of = ? ORDER BY position"
+_JOB_RESULTS: Final = (
+    "SELECT name, state, reason, may_fail IS 1 FROM task WHERE run_id = ? AND leg_of = ? ORDER BY position"
+)
 _MAY_FAIL_ITSELF: Final = 1  # a value of the column `may_fail`
 _NAMED_MAX: Final = 5  # how many failed jobs the reason of a failed matrix names
 
 
-class _JobEnd(NamedTuple):
-    """A row of `_ENDS`."""
+class _JobResult(NamedTuple):
+    """A row of `_JOB_RESULTS`."""
 
     name: str
     state: State
@@ -125,63 +129,48 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
 
     Return None on success. If the run would have too many tasks, create nothing and return an error message.
     """
-    taken = dict(tx.db.execute(_TAKEN, (key.run_id,)).fetchall())  # the position of each task of the run, by name
-    if len(taken) + len(legs) > limits.RUN_TASKS_MAX:
+    positions_by_name = dict(tx.db.execute(_NAMES_AND_POSITIONS, (key.run_id,)).fetchall())
+    if len(positions_by_name) + len(legs) > limits.RUN_TASKS_MAX:
         return f"with {len(legs)} legs the run would have more than {limits.RUN_TASKS_MAX} tasks"
-    demand_of = _Demands(tx.db, key)
-    matrix_may_fail = demand_of.may_fail
-    first_position = max(taken.values()) + 1
+    matrix_demand, matrix_may_fail = tx.db.execute(_DEMAND_AND_MAY_FAIL, key.id).fetchone()
+    first_position = max(positions_by_name.values()) + 1
     own_plans = job_plans.rows_of(tx, key, legs, first_position)  # empty if the jobs share the plan of their matrix
     if own_plans is None:
         return "the plans of its jobs are too large: read $PISTAGE_MATRIX_NAME in scripts, instead of '.matrix'"
-    rows = []
-    values = []
+    demands_by_constraints: dict[tuple[Constraint, ...], str] = {(): matrix_demand}
+    job_rows = []
+    value_rows = []
     for position, leg in enumerate(legs, first_position):
-        name = free_name(f"{key.name}:{leg.label}", taken)
-        taken[name] = position
+        name = free_name(f"{key.name}:{leg.label}", positions_by_name)
+        positions_by_name[name] = position
         is_skipped = leg.skip_reason is not None
-        rows.append(
+        reason = stored_reason(tx, ReasonCode.SKIPPED.of(message=leg.skip_reason) if leg.skip_reason else "")
+        # A job requires what its matrix does, plus its own label constraints. A job with a `variant` instead gets its
+        # demand from `job_plans.SET` below.
+        constraints = leg.constraints if leg.variant is None else ()
+        if constraints not in demands_by_constraints:
+            demands_by_constraints[constraints] = demand_with(tx.db, key, constraints) or matrix_demand
+        job_rows.append(
             {
                 "run_id": key.run_id,
                 "matrix": key.position,
                 "position": position,
                 "name": name,
                 "state": State.SKIPPED if is_skipped else State.PENDING,
-                "reason": stored_reason(tx, ReasonCode.SKIPPED.of(message=leg.skip_reason) if leg.skip_reason else ""),
+                "reason": reason,
                 "is_skipped": int(is_skipped),
                 "finished_at": tx.at if is_skipped else None,
-                # A job with a `variant` has a plan of its own. `job_plans.SET` below replaces its demand.
-                "demand": demand_of(leg.constraints if leg.variant is None else ()),
+                "demand": demands_by_constraints[constraints],
                 "may_fail": _MAY_FAIL_ITSELF if leg.may_fail else matrix_may_fail,
             }
         )
-        values.append((key.run_id, position, codec.canonical_json(leg.values), leg.matrix))
-    tx.db.executemany(_MAKE, rows)
+        value_rows.append((key.run_id, position, codec.canonical_json(leg.values), leg.matrix))
+    tx.db.executemany(_MAKE, job_rows)
     tx.db.executemany(job_plans.SET, own_plans)  # gives the new rows their own plans, if they have any
-    tx.db.executemany(_KEEP_VALUES, values)
+    tx.db.executemany(_INSERT_VALUES, value_rows)
     last_passes.trim(tx, key)  # limits how many records of the jobs' last successful runs this matrix keeps
     tx.record(key.run_id, "legs_made", task=key.name, count=len(legs))
     return None
-
-
-class _Demands:
-    """Computes and caches each matrix job's requirements on an agent.
-
-    They are those of the matrix task, plus the job's own label constraints. The query for the matrix task's demand
-    also reads its `may_fail`, which `make` needs.
-    """
-
-    def __init__(self, db: sqlite3.Connection, key: TaskKey) -> None:
-        row = db.execute("SELECT demand, may_fail FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
-        self._db = db
-        self._key = key
-        self._demand, self.may_fail = row
-        self._known: dict[tuple[Constraint, ...], str] = {(): self._demand}  # by the job's own constraints
-
-    def __call__(self, constraints: tuple[Constraint, ...]) -> str:
-        if constraints not in self._known:
-            self._known[constraints] = demand_with(self._db, self._key, constraints) or self._demand
-        return self._known[constraints]
 
 
 def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constraint, ...]) -> str | None:
@@ -195,9 +184,17 @@ def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constra
     gang = [other for other in tasks.values() if other is not None]
     if task is None:
         return None
-    commit, event, needs_dates, is_remote = db.execute(_OF_RUN, key.id).fetchone()
-    of_run = {"is_of_commit": commit is not None, "event": event, "needs_dates": needs_dates, "is_remote": is_remote}
-    return demands.to_json(demands.demand_with(task, constraints, gang, **of_run))
+    commit, event, needs_dates, is_remote = db.execute(_RUN_FACTS, key.id).fetchone()
+    demand = demands.demand_with(
+        task,
+        constraints,
+        gang,
+        is_of_commit=commit is not None,
+        event=event,
+        needs_dates=needs_dates,
+        is_remote=is_remote,
+    )
+    return demands.to_json(demand)
 
 
 def is_matrix(tx: Transaction, key: TaskKey) -> bool:
@@ -208,8 +205,8 @@ def is_matrix(tx: Transaction, key: TaskKey) -> bool:
 
 def next_of(tx: Transaction, run_id: str, matrix: int) -> list[TaskKey]:
     """Return the pending jobs of a matrix that can be queued without exceeding its `max_parallel` limit."""
-    (room,) = tx.db.execute(_ROOM, (run_id, matrix)).fetchone()
-    rows = tx.db.execute(_NEXT, (run_id, matrix, room)).fetchall() if room > 0 else []
+    (free_slots,) = tx.db.execute(_FREE_SLOTS, (run_id, matrix)).fetchone()
+    rows = tx.db.execute(_NEXT_JOBS, (run_id, matrix, free_slots)).fetchall() if free_slots > 0 else []
     return [TaskKey(run_id, position, name) for position, name in rows]
 
 
@@ -222,15 +219,15 @@ def matrix_of(tx: Transaction, leg: TaskKey) -> tuple[TaskKey, bool, bool] | Non
     row = tx.db.execute(_MATRIX_OF, leg.id).fetchone()
     if row is None:
         return None
-    position, name, fails_fast, may_fail, is_open = row
+    position, name, fails_fast, may_fail, has_unfinished_jobs = row
     failure_cancels_others = bool(fails_fast) and not may_fail
-    return TaskKey(leg.run_id, position, name), failure_cancels_others, bool(is_open)
+    return TaskKey(leg.run_id, position, name), failure_cancels_others, bool(has_unfinished_jobs)
 
 
 def end_of(tx: Transaction, matrix: TaskKey) -> tuple[State, Reason | str] | None:
     """Return the final state of a matrix and its reason, or None while any job is unfinished."""
-    rows = tx.db.execute(_ENDS, matrix.id).fetchall()
-    jobs = [_JobEnd(name, State(state), reason, may_fail) for name, state, reason, may_fail in rows]
+    rows = tx.db.execute(_JOB_RESULTS, matrix.id).fetchall()
+    jobs = [_JobResult(name, State(state), reason, may_fail) for name, state, reason, may_fail in rows]
     if any(not job.state.is_terminal for job in jobs):
         return None
     failed = [job.name for job in jobs if job.state in {State.FAILED, State.LOST} and not job.may_fail]

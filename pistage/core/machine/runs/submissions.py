@@ -1,51 +1,45 @@
-"""Creates runs, singly or in batches, with their tasks in their initial states.
+"""Creates runs, singly or in batches.
 
-Runs with the same plan share its prepared rows (a `Draft`), so each additional run costs only its inserts.
+A submission takes three steps:
 
-Terms used below:
+1. `draft_of` turns a plan into a `Draft`: the rows and events that all runs of that plan share.
+2. `admit` applies the project's rules. To refuse a run, it replaces the plan with `plan.refused(reason)`, which has no
+   tasks and is recorded as a failed run.
+3. `make_runs` numbers the runs, inserts their rows, and hands their queued tasks to the scheduler.
 
-- A "stranger" is the external contributor who caused an untrusted run, such as the author of a fork's pull request.
-- A remote run executes a working tree that a user has uploaded with `pistage run --remote`.
-- A task with `call` runs another pipeline. The tasks of that pipeline are the members of the call. A call can be
-  repeated for several values, its "items". Its "template tasks" are then copied for each item during the run.
-- `plan.refused(reason)` returns a plan without tasks, whose run is recorded as failed.
-- A "move" is a task's change of state, and a task's "demand" is what it requires of an agent.
-- A task is "late" if the leader must evaluate it during the run, for example to expand its matrix. It is "due" once the
-  leader can do so.
-- A run's `identity` is the SHA-256 of the registered action that it runs, or NULL. It guards against cache poisoning,
-  because it shows whether the run really executes that action's text.
+A "stranger" is the external contributor who caused an untrusted run, such as the author of a fork's pull request. A
+"remote" run executes a working tree that a user has uploaded with `pistage run --remote`.
 """
 
 from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.changes import TaskQueued, WaitingTask
-from pistage.core.commands import versions
 from pistage.core.demand import demands_of
 from pistage.core.machine import commit_statuses, deployments, meta, notices, task_results
 from pistage.core.machine.access.rows import known_by_column
-from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
 from pistage.core.machine.runs import calls, cancellation, empty_runs, states, untrusted, uploaded_trees
 from pistage.core.machine.runs import concurrency as groups
 from pistage.core.machine.runs.cache_owners import IDENTITY_IN_DOUBT, IDENTITY_OF_ACTION
-from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
+from pistage.core.machine.runs.dependencies import Transition, run_state
 from pistage.core.machine.runs.due_afters import mark_due_afters
+from pistage.core.machine.runs.initial_states import InitialStates, initial_states_of, without_templates
 from pistage.core.machine.runs.initiators import note_manual_start, note_schedule
+from pistage.core.machine.runs.new_task_rows import INSERT_TASK, queue_timeout_ms, task_row
 from pistage.core.machine.runs.queued_tasks import announce, expiry
-from pistage.core.machine.runs.task_slots import slot_column
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import Starter, State, Trigger, check_transition
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.git import GitFacts
-from pistage.core.plans.plan import Concurrency, Plan, Task, When
+from pistage.core.plans.plan import Concurrency, Plan, Task
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.reasons import ReasonCode
 from pistage.errors import Code, PistageError
@@ -59,18 +53,13 @@ notes is_pinned output_dropped_reason created_at finished_at output_bytes is_unt
 git_file git_ref git_commit pull_request plan source timezone caption is_backfill
 """.split()  # noqa: SIM905 - one line per column would fill a page
 _RUN_COLUMNS.append("known_by")
-_TASK_COLUMNS = """
-run_id ready_at finished_at position name state reason needs run_when is_skip_planned gang has_volumes demand
-queue_timeout_ms cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state
-reuse_state spec
-""".split()  # noqa: SIM905 - as above
-_TASK_COLUMNS.append("slot")
+# A run's `identity` is the SHA-256 of the registered action that it runs, or NULL. It guards against cache poisoning,
+# because it shows whether the run really executes that action's text.
 # The inner SELECT names the parameters as the columns of a row `run`, so that `IDENTITY_OF_ACTION` can read them.
 _INSERT_RUN = f"""
 INSERT INTO run ({", ".join(_RUN_COLUMNS)}, identity)
 SELECT *, {IDENTITY_OF_ACTION} FROM (SELECT {", ".join(f"? AS {name}" for name in _RUN_COLUMNS)}) AS run
 """
-_INSERT_TASK = f"INSERT INTO task ({', '.join(_TASK_COLUMNS)}) VALUES ({', '.join('?' * len(_TASK_COLUMNS))})"
 # Links the run ?3 to the repository ?1, and stores in ?2 whether the run needs approval.
 # The subquery `IDENTITY_IN_DOUBT` reads the repository ?1 too. It is normally NULL, so the run keeps its `identity`. If
 # the Git provider has not confirmed that ?1 is still the repository that was added, it is a word such as 'unconfirmed'.
@@ -141,11 +130,59 @@ class Origin(Frozen):
         return plan.priority if self.stranger is None else 0
 
 
+class _QueuedTask(Frozen, kw_only=False):
+    """The details that the scheduler needs about a task that can be queued as soon as its run is created."""
+
+    position: int
+    name: str
+    demand: str
+    gang: str | None
+    timeout_ms: int | None
+
+
+class Draft(Frozen, kw_only=False):
+    """The database rows and events that all new runs of one plan share, computed once."""
+
+    plan: Plan
+    concurrency: Concurrency | None  # the plan's concurrency group, or an override
+    head: str  # JSON of the plan without its tasks
+    state: State
+    tasks: tuple[tuple[State, tuple[object, ...]], ...]  # each task's state and row, without run id and times
+    events: tuple[tuple[str, str], ...]  # kinds and fields of the events after run_submitted
+    queued: tuple[_QueuedTask, ...]
+    has_due_tasks: bool  # a task is ready, but waits for the leader to evaluate it
+    notes: tuple[str, ...] = ()  # shown to users
+    reason: str = ""  # why the run fails as soon as it is created
+
+    @property
+    def name(self) -> str:
+        return self.plan.name
+
+    def for_time(self, time: ScheduledTime | None) -> Draft:
+        """Return a copy of this draft, with `time` as the scheduled time that its runs represent.
+
+        The pipeline's tasks are not expanded again, so they must not depend on that time. If `time` is None, the
+        draft is returned unchanged.
+        """
+        if time is None:
+            return self
+        plan = replace(self.plan, scheduled=time)
+        return replace(self, plan=plan, head=codec.to_json(Plan, plan.head))
+
+
+class _NumberedRun(Frozen, kw_only=False):
+    """A run that is about to be inserted."""
+
+    id: str
+    number: int
+    draft: Draft
+
+
 def submit(tx: Transaction, command: c.SubmitRun) -> dict[str, object]:
     """Create a run. A repeated request returns the original result and creates no second run."""
     run = c.NewRun(run_id=command.run_id, plan=0)  # `plan` is an index into the batch's plans
-    made, is_new = _make_once(tx, command, plans=(command.plan,), runs=(run,))
-    run_id, number = made[0]
+    ids_and_numbers, is_new = _make_unless_repeated(tx, command, plans=(command.plan,), runs=(run,))
+    run_id, number = ids_and_numbers[0]
     if command.schedule and is_new:
         note_schedule(tx, run_id, command.schedule)
     if command.repository_id and is_new:  # only a manual run of a commit names its repository
@@ -158,17 +195,17 @@ def submit(tx: Transaction, command: c.SubmitRun) -> dict[str, object]:
 
 def submit_many(tx: Transaction, command: c.SubmitRuns) -> dict[str, object]:
     """Create all runs of a batch. A repeated request returns the original result and creates no further runs."""
-    made, is_new = _make_once(tx, command, command.plans, command.runs)
-    return {"items": [{"id": run_id, "number": number} for run_id, number in made], "is_new": is_new}
+    ids_and_numbers, is_new = _make_unless_repeated(tx, command, command.plans, command.runs)
+    return {"items": [{"id": run_id, "number": number} for run_id, number in ids_and_numbers], "is_new": is_new}
 
 
-def _make_once(
+def _make_unless_repeated(
     tx: Transaction, command: c.SubmitRun | c.SubmitRuns, plans: Sequence[Plan], runs: Sequence[c.NewRun]
 ) -> tuple[list[tuple[str, int]], bool]:
     """Create the runs unless the request is a repeat. Return their ids and numbers, and whether they are new."""
-    known = load_idempotent_result(tx, command)
-    if known is not None:
-        return known, False
+    earlier_result = load_idempotent_result(tx, command)
+    if earlier_result is not None:
+        return earlier_result, False
     # Only a manual run of a commit names the repository that it was read from. For all other runs, this is "".
     read_from = command.repository_id if isinstance(command, c.SubmitRun) else ""
     if read_from and read_from != repository_id_of(tx.db, command.project, plans[0].git):
@@ -177,9 +214,9 @@ def _make_once(
     origin = Origin(project=command.project, owner=command.owner, known_by=command.known_by, source=command.source)
     if isinstance(command, c.SubmitRun):
         origin = _checked_origin(tx, command, origin)
-    made = make_runs(tx, origin, [(run.run_id, drafts[run.plan]) for run in runs])
-    store_idempotent_result(tx, command, made)
-    return made, True
+    ids_and_numbers = make_runs(tx, origin, [(run.run_id, drafts[run.plan]) for run in runs])
+    store_idempotent_result(tx, command, ids_and_numbers)
+    return ids_and_numbers, True
 
 
 def _checked_origin(tx: Transaction, command: c.SubmitRun, origin: Origin) -> Origin:
@@ -238,34 +275,38 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
         _, first_draft = runs[0]
         origin = replace(origin, repository_id=repository_id_of(tx.db, origin.project, first_draft.plan.git))
     origin, runs = admit(tx, origin, runs)
-    made = _numbered(tx, origin.project, runs)
-    run_rows = [_run_row(origin, tx.at, run_id, number, draft) for run_id, number, draft in made]
-    task_rows = [row for run_id, _, draft in made for row in _task_rows(tx.at, run_id, draft)]
+    new_runs = _assign_numbers(tx, origin.project, runs)
+    _insert_runs(tx, origin, new_runs)
+    for run in new_runs:
+        _publish_run(tx, origin, run.id, run.number, run.draft)
+    if new_runs:
+        # With `overflow: cancel-old`, new runs cancel older ones of the same Git ref. The reason names the newest run.
+        newest = new_runs[-1]
+        title = f"{newest.draft.name}#{newest.number}"
+        ref = ref_of(newest.draft.plan, origin.repository_id)
+        groups.cancel_excess(tx, origin.group_space, [run.draft.concurrency for run in new_runs], title, ref)
+    return [(run.id, run.number) for run in new_runs]
+
+
+def _insert_runs(tx: Transaction, origin: Origin, runs: Sequence[_NumberedRun]) -> None:
+    run_rows = [_run_row(origin, tx.at, run.id, run.number, run.draft) for run in runs]
+    task_rows = [row for run in runs for row in _task_rows(tx.at, run.id, run.draft)]
     tx.db.executemany(_INSERT_RUN, run_rows)
     if origin.repository_id is not None:
         needs_approval = origin.needs_approval or None  # the column holds 1 or NULL
-        tx.db.executemany(_MARK_RUN, [(origin.repository_id, needs_approval, run_id) for run_id, _, _ in made])
-    tx.db.executemany(_INSERT_TASK, task_rows)
-    for run_id, number, draft in made:
-        _publish_run(tx, origin, run_id, number, draft)
-    if made:
-        _, last_number, last_draft = made[-1]
-        # With `overflow: cancel-old`, new runs cancel older ones of the same Git ref. The reason names the newest run.
-        newest = f"{last_draft.name}#{last_number}"
-        ref = ref_of(last_draft.plan, origin.repository_id)
-        groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest, ref)
-    return [(run_id, number) for run_id, number, _ in made]
+        tx.db.executemany(_MARK_RUN, [(origin.repository_id, needs_approval, run.id) for run in runs])
+    tx.db.executemany(INSERT_TASK, task_rows)
 
 
 def _publish_run(tx: Transaction, origin: Origin, run_id: str, number: int, draft: Draft) -> None:
     """Hand the queued tasks of a run that was just inserted to the scheduler, and record the run and its events."""
     for task in draft.queued:
         if draft.plan.tasks[task.position].concurrency is None:
-            tx.changes.append(TaskQueued(_waiting(origin, tx.at, run_id, draft, task)))
+            tx.changes.append(TaskQueued(_waiting_task_of(origin, tx.at, run_id, draft, task)))
         else:  # the draft lacks the task's slot in its concurrency group, which `announce` reads from the database
             announce(tx, run_id, task.position)
-    tasks_with_rows = draft.plan.tasks[: len(draft.tasks)]  # template tasks come last in a plan, and get no rows
-    calls.link(tx, run_id, enumerate(tasks_with_rows))  # ties the members of each call to that call
+    tasks_with_rows = draft.plan.tasks[: len(draft.tasks)]  # see `without_templates`; template tasks come last
+    calls.link(tx, run_id, enumerate(tasks_with_rows))  # ties the tasks of each called pipeline to their call
     tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
     for kind, fields in draft.events:
         tx.record_text(run_id, kind, fields)
@@ -341,70 +382,30 @@ def take_numbers(tx: Transaction, project: str, name: str, count: int, *, tree: 
     Runs of a local working tree have pipeline names such as `TREE/CI`, and `tree` is then the prefix `TREE`. All
     pipelines whose names differ only in that prefix share one counter, so that `CI#3` identifies exactly one run.
     """
-    asked = {"project": project, "name": name, "count": count, "counted_from": meta.counted_from(tx.db)}
-    last, short_name = tx.db.execute(_TAKE_NUMBERS, asked).fetchone()
+    parameters = {"project": project, "name": name, "count": count, "counted_from": meta.counted_from(tx.db)}
+    last, short_name = tx.db.execute(_TAKE_NUMBERS, parameters).fetchone()
     # `short_name` is `CI` for the pipeline `TREE/CI`. It is stored, so that it is also known without `tree`.
     if tree:
         short_name = name.removeprefix(f"{tree}/")
     if short_name:  # take numbers from both counters, and set both to the higher result
-        last_of_short_name, _ = tx.db.execute(_TAKE_NUMBERS, asked | {"name": short_name}).fetchone()
+        last_of_short_name, _ = tx.db.execute(_TAKE_NUMBERS, parameters | {"name": short_name}).fetchone()
         last = max(last, last_of_short_name)
         tx.db.execute(_SHARE_NUMBERS, (last, project, name, short_name))
     return int(last)
 
 
-def _numbered(tx: Transaction, project: str, runs: Sequence[tuple[str, Draft]]) -> list[tuple[str, int, Draft]]:
+def _assign_numbers(tx: Transaction, project: str, runs: Sequence[tuple[str, Draft]]) -> list[_NumberedRun]:
     """Assign each run the next number of its pipeline, and return the runs with their numbers."""
-    next_of: dict[str, int] = {}
+    next_number: dict[str, int] = {}
     trees = {draft.name: draft.plan.git.tree for _, draft in runs if draft.plan.git is not None}
     for name, count in Counter(draft.name for _, draft in runs).items():
         last_number = take_numbers(tx, project, name, count, tree=trees.get(name, ""))
-        next_of[name] = last_number - count + 1
+        next_number[name] = last_number - count + 1
     numbered = []
     for run_id, draft in runs:
-        numbered.append((run_id, next_of[draft.name], draft))
-        next_of[draft.name] += 1
+        numbered.append(_NumberedRun(run_id, next_number[draft.name], draft))
+        next_number[draft.name] += 1
     return numbered
-
-
-class _Queued(Frozen, kw_only=False):
-    """The details that the scheduler needs about a task that can be queued as soon as its run is created."""
-
-    position: int
-    name: str
-    demand: str
-    gang: str | None
-    timeout_ms: int | None
-
-
-class Draft(Frozen, kw_only=False):
-    """The database rows and events that all new runs of one plan share, computed once."""
-
-    plan: Plan
-    concurrency: Concurrency | None  # the plan's concurrency group, or an override
-    head: str  # JSON of the plan without its tasks
-    state: State
-    tasks: tuple[tuple[State, tuple[object, ...]], ...]  # each task's state and row, without run id and times
-    events: tuple[tuple[str, str], ...]  # kinds and fields of the events after run_submitted
-    queued: tuple[_Queued, ...]
-    has_due_tasks: bool  # a task is ready, but waits for the leader to evaluate it (see `_needs_leader`)
-    notes: tuple[str, ...] = ()  # shown to users
-    reason: str = ""  # why the run fails as soon as it is created
-
-    @property
-    def name(self) -> str:
-        return self.plan.name
-
-    def for_time(self, time: ScheduledTime | None) -> Draft:
-        """Return a copy of this draft, with `time` as the scheduled time that its runs represent.
-
-        The pipeline's tasks are not expanded again, so they must not depend on that time. If `time` is None, the
-        draft is returned unchanged.
-        """
-        if time is None:
-            return self
-        plan = replace(self.plan, scheduled=time)
-        return replace(self, plan=plan, head=codec.to_json(Plan, plan.head))
 
 
 def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) -> tuple[object, ...]:
@@ -463,7 +464,7 @@ def _git_columns(git: GitFacts | None) -> tuple[object, ...]:
     return git.repository, git.event, git.file, git.ref, git.commit, number
 
 
-def _waiting(origin: Origin, at: int, run_id: str, draft: Draft, task: _Queued) -> WaitingTask:
+def _waiting_task_of(origin: Origin, at: int, run_id: str, draft: Draft, task: _QueuedTask) -> WaitingTask:
     plan = draft.plan
     return WaitingTask(
         run_id=run_id,
@@ -494,217 +495,67 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 
     Any number of runs can be created from the result, but only in the same transaction.
     """
-    stored_plan = _without_templates(plan)  # only the tasks that get rows
-    needs = _needs_for_transitions(tx, stored_plan)
-    task_states = {task.name: State.PENDING for task in stored_plan.tasks}
-    all_moves = {move.name: move for move in _first_moves(stored_plan, task_states, needs)}
-    ready = {name for name, move in all_moves.items() if move.to is State.QUEUED}
-    # A ready task that needs the leader is not queued. It stays pending, and is marked as due for the leader.
-    due = {task.name for task in stored_plan.tasks if task.name in ready and _needs_leader(task)}
-    moved = {name: move for name, move in all_moves.items() if name not in due}
-    for move in moved.values():
-        check_transition(f"task {move.name!r}", State.PENDING, move.to)
-    state, reason = _first_run_state(tx, stored_plan, task_states, moved)
-    reasons = {name: stored_reason(tx, move.reason) for name, move in moved.items()}
-    events = [_event_of(move, reasons[move.name]) for move in moved.values()]
-    demands = demands_of(plan)
+    stored_plan = without_templates(plan)  # only the tasks that get rows
+    initial = initial_states_of(tx, stored_plan)
+    state, reason = _first_run_state(tx, stored_plan, initial)
+    task_reasons = {name: stored_reason(tx, change.reason) for name, change in initial.transitions.items()}
+    events = [_event_of(change, task_reasons[name]) for name, change in initial.transitions.items()]
+    demands = demands_of(plan)  # what each task requires of an agent, by position
     if state is not State.QUEUED:
         check_transition("a new run", State.QUEUED, state)
         events.append(("run_finished", {"state": state, "reason": reason}))
+    head = codec.to_json(Plan, plan.head)
+    rows = []
+    for position, task in enumerate(stored_plan.tasks):
+        transition = initial.transitions.get(task.name)
+        task_reason = task_reasons.get(task.name, "")
+        rows.append(
+            task_row(position, task, transition, demands[position], task_reason, is_due=task.name in initial.due)
+        )
     return Draft(
         plan=plan,
         concurrency=plan.concurrency,
-        head=codec.to_json(Plan, plan.head),
+        head=head,
         state=state,
-        tasks=tuple(
-            _task_row(n, task, moved.get(task.name), demands[n], reasons.get(task.name, ""), is_due=task.name in due)
-            for n, task in enumerate(stored_plan.tasks)
-        ),
+        tasks=tuple(rows),
         events=tuple((kind, codec.canonical_json(fields)) for kind, fields in events),
-        queued=tuple(_queued(move, stored_plan, demands) for move in moved.values() if move.to is State.QUEUED),
-        has_due_tasks=bool(due),
+        queued=tuple(_queued_tasks(stored_plan, initial, demands)),
+        has_due_tasks=bool(initial.due),
         reason=reason,
     )
 
 
-def _needs_for_transitions(tx: Transaction, plan: Plan) -> Mapping[str, Sequence[str]] | None:
-    """Return the argument `needs` of `transitions_of`: the dependencies of each task, or None for its simpler rules.
-
-    By the simpler rules, every result except success counts as a failure. They are those of command version 1. Later
-    versions use them too, unless a task has `when: failure`.
-    """
-    has_failure_task = any(task.when is When.FAILURE for task in plan.tasks)
-    if not has_failure_task or command_version(tx.db) == versions.FIRST:
-        return None
-    return {task.name: task.needs for task in plan.tasks}
-
-
-def _first_run_state(
-    tx: Transaction, plan: Plan, task_states: Mapping[str, State], moved: Mapping[str, Transition]
-) -> tuple[State, str]:
+def _first_run_state(tx: Transaction, plan: Plan, initial: InitialStates) -> tuple[State, str]:
     """Return the state in which a new run starts, and the stored reason for that state."""
     if plan.refusal:
         return State.FAILED, stored_reason(tx, ReasonCode.REFUSED.of(message=plan.refusal))
-    state = run_state(State.QUEUED, task_states.values())
+    state = run_state(State.QUEUED, initial.states.values())
     if state is State.SUCCEEDED and plan.must_run_steps:  # all of its tasks are skipped
-        why_nothing_runs = empty_runs.describe((move.name, move.reason) for move in moved.values())
+        why_nothing_runs = empty_runs.describe((skip.name, skip.reason) for skip in initial.transitions.values())
         return State.FAILED, stored_reason(tx, why_nothing_runs)
     return state, stored_reason(tx, "")
 
 
-def _without_templates(plan: Plan) -> Plan:
-    """Remove the template tasks, which get no rows. A call copies them for each of its items during the run."""
-    templates = {task.name for task in plan.tasks if task.is_template}
-    if not templates:
-        return plan
-    tasks = []
-    for task in plan.tasks:
-        if not task.is_template:
-            needs = tuple(name for name in task.needs if name not in templates)
-            tasks.append(replace(task, needs=needs))
-    return replace(plan, tasks=tuple(tasks))
+def _queued_tasks(plan: Plan, initial: InitialStates, demands: Sequence[str]) -> Iterator[_QueuedTask]:
+    for change in initial.transitions.values():
+        if change.to is State.QUEUED:
+            task = plan.tasks[change.position]
+            yield _QueuedTask(change.position, change.name, demands[change.position], task.gang, queue_timeout_ms(task))
 
 
-def _queued(move: Transition, plan: Plan, demands: Sequence[str]) -> _Queued:
-    task = plan.tasks[move.position]
-    return _Queued(move.position, move.name, demands[move.position], task.gang, _timeout_ms(task))
-
-
-def _needs_leader(task: Task) -> bool:
-    """Return whether the leader must evaluate a task, or look for a result to reuse, before the task is queued."""
-    return _is_late(task) or task.reuse is not None
+def _event_of(transition: Transition, reason: str) -> tuple[str, dict[str, object]]:
+    if transition.to is State.QUEUED:
+        return "task_queued", {"task": transition.name}
+    return "task_finished", {"task": transition.name, "state": transition.to, "reason": reason}
 
 
 def add_tasks(tx: Transaction, run_id: str, first: int, tasks: Sequence[tuple[Task, str]]) -> None:
-    """Add members of a call to a run, each with its demand, from the position `first` on."""
+    """Add the tasks of a called pipeline to a run, each with its demand on an agent, from the position `first` on."""
     for position, (task, demand) in enumerate(tasks, first):
-        move = None if task.skip_reason is None else Transition(position, task.name, State.SKIPPED)
-        reason = stored_reason(tx, ReasonCode.SKIPPED.of(message=task.skip_reason) if move else "")
-        _, row = _task_row(position, task, move, demand, reason, is_due=False)
-        finished_at = None if move is None else tx.at
+        skip = None if task.skip_reason is None else Transition(position, task.name, State.SKIPPED)
+        reason = stored_reason(tx, ReasonCode.SKIPPED.of(message=task.skip_reason) if skip else "")
+        _, row = task_row(position, task, skip, demand, reason, is_due=False)
+        finished_at = None if skip is None else tx.at
         ready_at = 0  # until the task is queued
-        tx.db.execute(_INSERT_TASK, (run_id, ready_at, finished_at, *row))
+        tx.db.execute(INSERT_TASK, (run_id, ready_at, finished_at, *row))
     calls.link(tx, run_id, enumerate((task for task, _ in tasks), first))
-
-
-def _is_late(task: Task) -> bool:
-    """Return whether a task needs a decision from the leader during the run, and so cannot be queued directly.
-
-    That is the case if the task has runtime expressions, a matrix, an approval, a wait or a deployment, or if planning
-    rejected the task. The leader's decision also precedes any request for approval.
-    """
-    if task.late or task.refusal or task.wait:
-        return True
-    return task.matrix is not None or task.call is not None or task.approval is not None or task.deploys is not None
-
-
-def _first_moves(
-    plan: Plan, states: dict[str, State], needs: Mapping[str, Sequence[str]] | None
-) -> Iterator[Transition]:
-    """Yield the state changes of a new run's tasks: which are skipped and which can be queued at once.
-
-    `states` maps each task's name to its state, and is updated in place.
-    """
-    excused = set()  # the tasks that the plan skips, which do not block their dependents
-    for move in _planned_skips(plan, states):
-        excused.add(move.name)
-        yield move
-    yield from transitions_of(_tasks_outside_calls(plan), states, excused, needs)
-    yield from _skips_of_call_members(plan, states)
-
-
-def _planned_skips(plan: Plan, states: dict[str, State]) -> Iterator[Transition]:
-    """Skip the tasks that have a `skip_reason` in the plan. Update `states`, and yield each change."""
-    # `relies_on` is the earlier run in which the task passed with the same files.
-    codes = {one.task: ReasonCode.UNCHANGED for one in plan.fingerprints if one.relies_on}
-    # `withheld` lists the tasks that need something that a remote run does not get, such as a secret.
-    codes |= {one.task: ReasonCode.WITHHELD for one in plan.withheld}
-    for position, task in enumerate(plan.tasks):
-        if task.skip_reason is not None:
-            states[task.name] = State.SKIPPED
-            code = codes.get(task.name, ReasonCode.SKIPPED)
-            yield Transition(position, task.name, State.SKIPPED, code.of(message=task.skip_reason))
-
-
-def _tasks_outside_calls(plan: Plan) -> list[PendingTask]:
-    """Return the tasks that are not members of a call. Only these can be queued when the run is created."""
-    called = {task.name for task in plan.tasks if task.called_by is not None}
-    waiting = []
-    for position, task in enumerate(plan.tasks):
-        if task.name not in called:
-            own_needs = [name for name in task.needs if name not in called]
-            waiting.append(PendingTask(position, task.name, own_needs, task.when))
-    return waiting
-
-
-def _skips_of_call_members(plan: Plan, states: dict[str, State]) -> Iterator[Transition]:
-    """Skip the pending members of each skipped call. Update `states`, and yield each change."""
-    for position, task in enumerate(plan.tasks):
-        if task.called_by and states[task.called_by] == State.SKIPPED and states[task.name] == State.PENDING:
-            states[task.name] = State.SKIPPED
-            yield Transition(
-                position, task.name, State.SKIPPED, ReasonCode.CALL_ENDED.of(task=task.called_by, state=State.SKIPPED)
-            )
-
-
-def _event_of(move: Transition, reason: str) -> tuple[str, dict[str, object]]:
-    if move.to is State.QUEUED:
-        return "task_queued", {"task": move.name}
-    return "task_finished", {"task": move.name, "state": move.to, "reason": reason}
-
-
-def _timeout_ms(task: Task) -> int | None:
-    return None if task.queue_timeout_s is None else round(task.queue_timeout_s * 1000)
-
-
-def _task_row(
-    position: int, task: Task, move: Transition | None, demand: str, reason: str, *, is_due: bool
-) -> tuple[State, tuple[object, ...]]:
-    """Return a new task's state, and its values for `_TASK_COLUMNS` from `position` on."""
-    state = State.PENDING if move is None else move.to
-    is_skip_planned = int(task.skip_reason is not None)
-    has_volumes = int(any(mount.kind == "volume" for one in task.containers for mount in one.mounts))
-    late_state, reuse_state = _leader_states(task, is_due=is_due)
-    matrix = task.matrix
-    legs_max = None if matrix is None else (matrix.max_parallel or limits.LEGS_MAX)
-    fails_fast = None if matrix is None else int(matrix.fail_fast)
-    row = (
-        position,
-        task.name,
-        state,
-        reason,
-        codec.canonical_json(task.needs),
-        task.when,  # run_when
-        is_skip_planned,
-        task.gang,
-        has_volumes,
-        demand,
-        _timeout_ms(task),  # queue_timeout_ms
-        task.resources.cpus_milli or 0,
-        task.resources.memory_bytes or 0,
-        task.resources.gpus,
-        0,  # attempts
-        "{}",  # failures
-        legs_max,
-        fails_fast,
-        1 if task.may_fail else None,
-        late_state,
-        reuse_state,
-        codec.to_json(Task, task),  # spec
-        slot_column(task),
-    )
-    return state, row
-
-
-def _leader_states(task: Task, *, is_due: bool) -> tuple[str | None, str | None]:
-    """Return the columns `late_state` and `reuse_state`, which track the two steps that the leader may take for a task.
-
-    It first evaluates the task, and then looks for a result to reuse. A column is None if the task does not need that
-    step, "due" if the leader can take the step now, and otherwise "waiting".
-    """
-    first_step = "due" if is_due else "waiting"
-    if _is_late(task):
-        reuse_state = None if task.reuse is None else "waiting"  # waits for the evaluation
-        return first_step, reuse_state
-    reuse_state = None if task.reuse is None else first_step
-    return None, reuse_state

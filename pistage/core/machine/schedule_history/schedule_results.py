@@ -38,12 +38,12 @@ _COUNT_DELETED_RESULT: Final = (
     "UPDATE schedule SET results = results - 1, forgotten_until = MAX(forgotten_until, ?) WHERE id = ?"
 )
 # Selects the schedule of a run, if the run belongs to a backfill.
-_OF_BACKFILL: Final = """
+_SCHEDULE_OF_BACKFILL_RUN: Final = """
 SELECT json_extract(plan, '$.scheduled.schedule_id') FROM run WHERE id = ? AND is_backfill AND json_valid(plan)
 """
 # Selects the unfinished run of an occurrence, if it blocks a new run. It does so only if at least one of the two runs
 # belongs to a backfill. The third parameter says whether the new run does.
-_UNFINISHED: Final = """
+_BLOCKING_RUN: Final = """
 SELECT run.name, run.number FROM time_result JOIN run ON run.id = run_id
 WHERE time_result.schedule_id = ? AND time_result.nominal = ? AND run.finished_at IS NULL AND (? OR run.is_backfill)
 """
@@ -63,6 +63,192 @@ _FIRST_AFTER: Final = """
 SELECT nominal, since FROM time_result WHERE schedule_id = ? AND nominal > ? ORDER BY nominal LIMIT 1
 """
 _OCCURRENCE: Final = "SELECT state, since, run_id FROM time_result WHERE schedule_id = ? AND nominal = ?"
+
+
+def refuse_if_running(tx: Transaction, time: ScheduledTime | None) -> None:
+    """Raise PistageError `conflict` if a new run for a past scheduled time would duplicate another run's work.
+
+    Each scheduled run processes the data of one time interval, such as a day. Two runs whose intervals overlap could
+    write the same data concurrently.
+    """
+    if reason := reason_to_wait(tx, time):
+        raise PistageError(Code.CONFLICT, reason, hint="wait for it, or cancel it")
+
+
+def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
+    """Return why a new run for the scheduled time `time` must not start yet, or "" if the run may start.
+
+    There are three reasons, of which the first two apply only if the new or the earlier run belongs to a backfill:
+
+    1. An earlier run for the same occurrence is unfinished.
+    2. A downstream run of that earlier run is unfinished.
+    3. The new run's interval overlaps another one, as `reason_to_replan` describes.
+    """
+    if time is None:
+        return ""
+    occurrence = (time.schedule_id, time.nominal)
+    if row := tx.db.execute(_BLOCKING_RUN, (*occurrence, time.is_backfill)).fetchone():
+        name, number = row
+        return f"{name}#{number} is for the same scheduled time, and has not ended"
+    if row := tx.db.execute(_OCCURRENCE, occurrence).fetchone():
+        state, _since, earlier_run_id = row
+        # An occurrence stays `running` until its downstream runs have ended too.
+        if state == TimeState.RUNNING and _must_await_downstream(tx, time, earlier_run_id):
+            return "a run that follows the run for the same scheduled time has not ended"
+    return reason_to_replan(tx, time)
+
+
+def reason_to_replan(tx: Transaction, time: ScheduledTime | None) -> str:
+    """Return why a new run must be planned again, or "" if its plan is still valid.
+
+    The plan is outdated if another run has covered part of its data interval since the leader read the schedule's
+    history.
+    """
+    if time is None or not time.cron or time.nominal is None:
+        return ""
+    if _overlaps_stored_interval(tx, time, time.nominal):
+        return "another run has covered a part of this interval in the meantime"
+    return ""
+
+
+def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
+    """If a new run is for a schedule occurrence, record it as the run whose result counts for that occurrence.
+
+    It replaces any earlier run for the occurrence. Nothing is recorded if the schedule no longer exists.
+    """
+    if retry_of is not None:
+        # If the original run is a follower of an occurrence, the retry takes its place in that occurrence's result.
+        schedule_followers.hand_over(tx, retry_of, run_id)
+    if (time := plan.scheduled) is None:
+        if retry_of is not None:
+            _note_retry_of_older_run(tx, run_id, retry_of)
+        return
+    if not time.schedule_id or time.nominal is None:
+        return
+    occurrence = (time.schedule_id, time.nominal)
+    waiting_tasks.wake(tx, time.schedule_id)
+    has_run_before = tx.db.execute(_REPLACE_RUN, (run_id, TimeState.RUNNING, *occurrence)).rowcount > 0
+    if has_run_before:
+        schedule_followers.clear(tx, occurrence)
+    else:
+        _add_occurrence(tx, run_id, occurrence)
+    if backfill_rows.has_intervals(tx.db):
+        _set_interval(tx, occurrence, time)
+
+
+def _overlaps_stored_interval(tx: Transaction, time: ScheduledTime, new_end: int) -> bool:
+    """Return whether the interval from `time.since` to `new_end` overlaps a different one in the schedule's history."""
+    if same_occurrence := tx.db.execute(_OCCURRENCE, (time.schedule_id, new_end)).fetchone():
+        # The occurrence has run before. If that recorded an interval, the new run must have the same one.
+        _state, stored_since, _run_id = same_occurrence
+        return stored_since not in {None, time.since}
+    next_occurrence = tx.db.execute(_FIRST_AFTER, (time.schedule_id, time.since)).fetchone()
+    if next_occurrence is None:
+        return False
+    # The first occurrence after the start of the new interval must not begin before the new interval ends.
+    next_end, next_since = next_occurrence
+    next_start: int = next_end if next_since is None else next_since
+    return next_start < new_end
+
+
+def _must_await_downstream(tx: Transaction, time: ScheduledTime, earlier_run_id: str) -> bool:
+    """Return whether a new run for `time` must wait for the downstream runs of the occurrence's earlier run.
+
+    It must wait if the new run or the earlier run belongs to a backfill.
+    """
+    if not backfill_rows.has_intervals(tx.db):  # some master is too old to track downstream runs
+        return False
+    backfill = backfill_rows.load(tx.db, time.schedule_id)
+    earlier_is_backfill = backfill is not None and earlier_run_id in backfill.running
+    return time.is_backfill or earlier_is_backfill
+
+
+def _note_retry_of_older_run(tx: Transaction, run_id: str, retry_of: str) -> None:
+    """Let a retry take over the occurrence of its original run, if that has one.
+
+    This is for runs from before plans had `scheduled`, whose occurrence can only be found by the run's id.
+    """
+    sql = "UPDATE time_result SET run_id = ?, state = ? WHERE run_id = ? RETURNING schedule_id, nominal"
+    for occurrence in tx.db.execute(sql, (run_id, TimeState.RUNNING, retry_of)).fetchall():
+        schedule_followers.clear(tx, occurrence)
+
+
+def _add_occurrence(tx: Transaction, run_id: str, occurrence: schedule_followers.TimeKey) -> None:
+    """Add the result of a new occurrence, and keep the number of results within the limit."""
+    schedule_id, _ = occurrence
+    new_counts = tx.db.execute(_COUNT_NEW_RESULT, (schedule_id,)).fetchall()
+    if not new_counts:  # the schedule was deleted
+        return
+    [(count,)] = new_counts
+    tx.db.execute(_INSERT, (run_id, TimeState.RUNNING, *occurrence))
+    if count > limits.TIME_RESULTS_KEPT:
+        _delete_oldest(tx, schedule_id)
+
+
+def _delete_oldest(tx: Transaction, schedule_id: str) -> None:
+    """Delete the stored result of a schedule's oldest occurrence.
+
+    Occurrences that are still running are spared, because a backfill needs their records to track downstream runs.
+    """
+    # While some master is too old to track downstream runs, nothing is spared: no occurrence has the state "".
+    spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""
+    for (oldest,) in tx.db.execute(_OLDEST, (schedule_id, spared)).fetchall():
+        tx.db.execute("DELETE FROM time_result WHERE schedule_id = ? AND nominal = ?", (schedule_id, oldest))
+        tx.db.execute(_COUNT_DELETED_RESULT, (oldest, schedule_id))
+        schedule_followers.clear(tx, (schedule_id, oldest))
+
+
+def _set_interval(tx: Transaction, occurrence: schedule_followers.TimeKey, time: ScheduledTime) -> None:
+    tx.db.execute(_SET_INTERVAL, (*occurrence, time.since, time.date, time.timezone, time.cron))
+
+
+def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple[str, bool]] = ()) -> None:
+    """Update the result of an occurrence after its run, or a downstream run, has finished.
+
+    A downstream run that is due but does not exist yet is tracked under a placeholder id. If that run will never be
+    created, pass the placeholder as `run_id`.
+
+    `afters` has a pair for each `after` trigger that the finished run activated: the trigger's id, and True if the
+    trigger will start a run or False if the trigger failed.
+
+    If the scheduled run is part of a backfill, the backfill counts that run once all downstream runs have finished too.
+    The backfill can then start its next run.
+    """
+    if afters and not backfill_rows.has_intervals(tx.db):  # some master is too old to track downstream runs
+        afters = ()
+    # `note_end` records the run's state, and combines the states of all runs of its occurrence into one result.
+    occurrence_and_result = schedule_followers.note_end(tx, run_id, state, afters)
+    if occurrence_and_result is None:
+        # The run has no occurrence, or its result was deleted. A backfill must still count its run.
+        for (schedule_id,) in tx.db.execute(_SCHEDULE_OF_BACKFILL_RUN, (run_id,)).fetchall():
+            if schedule_id:
+                _count_in_backfill(tx, schedule_id, run_id, state)
+        return
+    (schedule_id, nominal), result = occurrence_and_result
+    waiting_tasks.wake(tx, schedule_id)
+    if result != TimeState.RUNNING:
+        ((scheduled_run,),) = tx.db.execute(_SET_STATE, (result, schedule_id, nominal)).fetchall()
+        _count_in_backfill(tx, schedule_id, scheduled_run, result)
+
+
+def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: str) -> None:
+    """Tell the schedule's backfill, if it has one, that the occurrence of the run `run_id` has ended with `result`."""
+    if (backfill := backfill_rows.load(tx.db, schedule_id)) is None:
+        return
+    # A backfill that has room for another run may be waiting for this occurrence to end. Have the leader read the
+    # schedule again.
+    if backfill.has_room:
+        tx.schedules += [schedule_id]
+    if run_id in backfill.running:  # the backfill has started this run, and has not counted its result yet
+        has_failed = result != TimeState.SUCCEEDED
+        if has_failed and backfill.stops_on_failure and backfill.state is BackfillState.RUNNING:
+            backfill = replace(backfill, state=BackfillState.STOPPED, reason="a run did not succeed")
+        running = tuple(one for one in backfill.running if one != run_id)
+        backfill_rows.save(tx, replace(backfill, running=running, failed=backfill.failed + int(has_failed)))
+
+
+# --- migrations of the data of older masters ---
+
 # Copies each schedule's current cron expression and time zone to its occurrences.
 _PIN_EXPRESSION: Final = """
 UPDATE time_result SET (cron, timezone) = (
@@ -70,13 +256,13 @@ UPDATE time_result SET (cron, timezone) = (
   WHERE id = schedule_id AND json_valid(spec))
 """
 # Selects each occurrence whose run still exists, with the `ScheduledTime` in that run's plan.
-_PLANNED: Final = """
+_PLANNED_TIMES: Final = """
 SELECT time_result.schedule_id, time_result.nominal, json_extract(plan, '$.scheduled')
 FROM time_result CROSS JOIN run ON run.id = run_id WHERE json_valid(plan) ORDER BY 1, 2
 """
 # The statements of `adopt_earlier`. They start from the table `fire`, which lists only each schedule's latest
 # occurrences and whether they started a run.
-_ADOPT: Final = (
+_ADOPT_STATEMENTS: Final = (
     # Add each occurrence that had a run. Its state is `REMOVED`, which stays only if that run has been deleted.
     f"""
     INSERT INTO time_result (schedule_id, nominal, run_id, state)
@@ -102,182 +288,6 @@ _ADOPT: Final = (
 )
 
 
-def refuse_if_running(tx: Transaction, time: ScheduledTime | None) -> None:
-    """Raise PistageError `conflict` if a new run for a past scheduled time would duplicate another run's work.
-
-    Each scheduled run processes the data of one time interval, such as a day. Two runs whose intervals overlap could
-    write the same data concurrently.
-    """
-    if reason := reason_to_wait(tx, time):
-        raise PistageError(Code.CONFLICT, reason, hint="wait for it, or cancel it")
-
-
-def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
-    """Return why a new run for the scheduled time `time` must not start yet, or "" if the run may start.
-
-    There are three reasons, of which the first two apply only if the new or the earlier run belongs to a backfill:
-
-    1. An earlier run for the same occurrence is unfinished.
-    2. A downstream run of that earlier run is unfinished.
-    3. The new run's interval overlaps another one, as `reason_to_replan` describes.
-    """
-    if time is None:
-        return ""
-    key = (time.schedule_id, time.nominal)
-    if row := tx.db.execute(_UNFINISHED, (*key, time.is_backfill)).fetchone():
-        name, number = row
-        return f"{name}#{number} is for the same scheduled time, and has not ended"
-    if row := tx.db.execute(_OCCURRENCE, key).fetchone():
-        state, _since, earlier_run_id = row
-        # An occurrence stays `running` until its downstream runs have ended too.
-        if state == TimeState.RUNNING and _must_await_downstream(tx, time, earlier_run_id):
-            return "a run that follows the run for the same scheduled time has not ended"
-    return reason_to_replan(tx, time)
-
-
-def reason_to_replan(tx: Transaction, time: ScheduledTime | None) -> str:
-    """Return why a new run must be planned again, or "" if its plan is still valid.
-
-    The plan is outdated if another run has covered part of its data interval since the leader read the schedule's
-    history.
-    """
-    if time is None or not time.cron or time.nominal is None:
-        return ""
-    if row := tx.db.execute(_OCCURRENCE, (time.schedule_id, time.nominal)).fetchone():
-        # The occurrence has run before. If that recorded an interval, the new run must have the same one.
-        _, since, _ = row
-        overlaps = since not in {None, time.since}
-    elif row := tx.db.execute(_FIRST_AFTER, (time.schedule_id, time.since)).fetchone():
-        # The first occurrence after the start of the new interval must not begin before the new interval ends.
-        nominal, since = row
-        start = nominal if since is None else since
-        overlaps = start < time.nominal
-    else:
-        overlaps = False
-    return "another run has covered a part of this interval in the meantime" if overlaps else ""
-
-
-def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
-    """If a new run is for a schedule occurrence, record it as the run whose result counts for that occurrence.
-
-    It replaces any earlier run for the occurrence. Nothing is recorded if the schedule no longer exists.
-    """
-    if retry_of is not None:
-        # If the original run is a follower of an occurrence, the retry takes its place in that occurrence's result.
-        schedule_followers.hand_over(tx, retry_of, run_id)
-    if (time := plan.scheduled) is None:
-        if retry_of is not None:
-            _note_retry_of_older_run(tx, run_id, retry_of)
-        return
-    if not time.schedule_id or time.nominal is None:
-        return
-    key = (time.schedule_id, time.nominal)
-    waiting_tasks.wake(tx, time.schedule_id)
-    has_run_before = tx.db.execute(_REPLACE_RUN, (run_id, TimeState.RUNNING, *key)).rowcount > 0
-    if has_run_before:
-        schedule_followers.clear(tx, key)
-    else:
-        _insert(tx, run_id, key)
-    if backfill_rows.has_intervals(tx.db):
-        _set_interval(tx, key, time)
-
-
-def _must_await_downstream(tx: Transaction, time: ScheduledTime, earlier_run_id: str) -> bool:
-    """Return whether a new run for `time` must wait for the downstream runs of the occurrence's earlier run.
-
-    It must wait if the new run or the earlier run belongs to a backfill.
-    """
-    if not backfill_rows.has_intervals(tx.db):  # some master is too old to track downstream runs
-        return False
-    backfill = backfill_rows.load(tx.db, time.schedule_id)
-    earlier_is_backfill = backfill is not None and earlier_run_id in backfill.running
-    return time.is_backfill or earlier_is_backfill
-
-
-def _note_retry_of_older_run(tx: Transaction, run_id: str, retry_of: str) -> None:
-    """Let a retry take over the occurrence of its original run, if that has one.
-
-    This is for runs from before plans had `scheduled`, whose occurrence can only be found by the run's id.
-    """
-    sql = "UPDATE time_result SET run_id = ?, state = ? WHERE run_id = ? RETURNING schedule_id, nominal"
-    for key in tx.db.execute(sql, (run_id, TimeState.RUNNING, retry_of)).fetchall():
-        schedule_followers.clear(tx, key)
-
-
-def _insert(tx: Transaction, run_id: str, key: schedule_followers.TimeKey) -> None:
-    """Add the result of a new occurrence, and keep the number of results within the limit."""
-    schedule_id, _ = key
-    counted = tx.db.execute(_COUNT_NEW_RESULT, (schedule_id,)).fetchall()
-    if not counted:  # the schedule was deleted
-        return
-    [(count,)] = counted
-    tx.db.execute(_INSERT, (run_id, TimeState.RUNNING, *key))
-    if count > limits.TIME_RESULTS_KEPT:
-        _delete_oldest(tx, schedule_id)
-
-
-def _delete_oldest(tx: Transaction, schedule_id: str) -> None:
-    """Delete the stored result of a schedule's oldest occurrence.
-
-    Occurrences that are still running are spared, because a backfill needs their records to track downstream runs.
-    """
-    # While some master is too old to track downstream runs, nothing is spared: no occurrence has the state "".
-    spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""
-    for (oldest,) in tx.db.execute(_OLDEST, (schedule_id, spared)).fetchall():
-        tx.db.execute("DELETE FROM time_result WHERE schedule_id = ? AND nominal = ?", (schedule_id, oldest))
-        tx.db.execute(_COUNT_DELETED_RESULT, (oldest, schedule_id))
-        schedule_followers.clear(tx, (schedule_id, oldest))
-
-
-def _set_interval(tx: Transaction, key: schedule_followers.TimeKey, time: ScheduledTime) -> None:
-    tx.db.execute(_SET_INTERVAL, (*key, time.since, time.date, time.timezone, time.cron))
-
-
-def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple[str, bool]] = ()) -> None:
-    """Update the result of an occurrence after its run, or a downstream run, has finished.
-
-    A downstream run that is due but does not exist yet is tracked under a placeholder id. If that run will never be
-    created, pass the placeholder as `run_id`.
-
-    `afters` has a pair for each `after` trigger that the finished run activated: the trigger's id, and True if the
-    trigger will start a run or False if the trigger failed.
-
-    If the scheduled run is part of a backfill, the backfill counts that run once all downstream runs have finished too.
-    The backfill can then start its next run.
-    """
-    if afters and not backfill_rows.has_intervals(tx.db):  # some master is too old to track downstream runs
-        afters = ()
-    # `note_end` records the run's state, and combines the states of all runs of its occurrence into one result.
-    occurrence_and_result = schedule_followers.note_end(tx, run_id, state, afters)
-    if occurrence_and_result is None:
-        # The run has no occurrence, or its result was deleted. A backfill must still count its run.
-        for (schedule_id,) in tx.db.execute(_OF_BACKFILL, (run_id,)).fetchall():
-            if schedule_id:
-                _count_in_backfill(tx, schedule_id, run_id, state)
-        return
-    (schedule_id, nominal), result = occurrence_and_result
-    waiting_tasks.wake(tx, schedule_id)
-    if result != TimeState.RUNNING:
-        ((scheduled_run,),) = tx.db.execute(_SET_STATE, (result, schedule_id, nominal)).fetchall()
-        _count_in_backfill(tx, schedule_id, scheduled_run, result)
-
-
-def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: str) -> None:
-    """Tell the schedule's backfill, if it has one, that the occurrence of the run `run_id` has ended with `result`."""
-    if (record := backfill_rows.load(tx.db, schedule_id)) is None:
-        return
-    # A backfill that has room for another run may be waiting for this occurrence to end. Have the leader read the
-    # schedule again.
-    if record.has_room:
-        tx.schedules += [schedule_id]
-    if run_id in record.running:  # the backfill has started this run, and has not counted its result yet
-        has_failed = result != TimeState.SUCCEEDED
-        if has_failed and record.stops_on_failure and record.state is BackfillState.RUNNING:
-            record = replace(record, state=BackfillState.STOPPED, reason="a run did not succeed")
-        running = tuple(one for one in record.running if one != run_id)
-        backfill_rows.save(tx, replace(record, running=running, failed=record.failed + int(has_failed)))
-
-
 def adopt_intervals(tx: Transaction) -> None:
     """Upgrade the stored results of schedule occurrences by adding the time interval that each one covered.
 
@@ -285,7 +295,7 @@ def adopt_intervals(tx: Transaction) -> None:
     If that run was deleted, the result gets only the current cron expression, from which readers infer the interval.
     """
     tx.db.execute(_PIN_EXPRESSION)
-    for schedule_id, nominal, text in tx.db.execute(_PLANNED).fetchall():
+    for schedule_id, nominal, text in tx.db.execute(_PLANNED_TIMES).fetchall():
         if text and (time := codec.from_json_or_none(ScheduledTime, text)):
             _set_interval(tx, (schedule_id, nominal), time)
 
@@ -295,5 +305,5 @@ def adopt_earlier(tx: Transaction) -> None:
 
     This runs once, when the cluster is upgraded to a release that stores these results.
     """
-    for statement in _ADOPT:
+    for statement in _ADOPT_STATEMENTS:
         tx.db.execute(statement)

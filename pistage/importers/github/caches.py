@@ -27,16 +27,17 @@ from pistage.core.values.nodes import MapNode, ScalarNode, shortened, text_value
 from pistage.importers.conversion import Draft, NotConvertedError, as_mapping, as_text
 from pistage.importers.github.docker import LOGIN
 from pistage.importers.github.drafts import ActionConverter, ActionStep, JobDraft
+from pistage.value import Frozen
 
 #: Paths of download caches. A stale download cache only costs time.
 _DOWNLOADS: Final = re.compile(r"~/(?:\.cache|\.npm|\.m2|\.gradle|\.composer|\.cargo/(?:registry|git)|go/pkg/mod)\b")
 #: The official image of Rust keeps these directories outside the home directory.
-_MOVED: Final = {"~/.cargo/registry": "/usr/local/cargo/registry", "~/.cargo/git": "/usr/local/cargo/git"}
-_OF_TOOLCHAINS: Final = re.compile(r"~/(?:\.cargo|\.rustup|\.gem)\b")  # official images install programs elsewhere
+_IN_RUST_IMAGE: Final = {"~/.cargo/registry": "/usr/local/cargo/registry", "~/.cargo/git": "/usr/local/cargo/git"}
+_TOOLCHAIN_PATHS: Final = re.compile(r"~/(?:\.cargo|\.rustup|\.gem)\b")  # official images install programs elsewhere
 #: A part of a key that differs for each commit or run.
-_OF_RUN: Final = r"github\.(?:sha|run_id|run_number)"
-#: The expressions that are removed from a key, with their separator: a hash of files, or a part of `_OF_RUN`.
-_VARYING: Final = rf"[-|_]?\$\{{\{{\s*(?:hashFiles\([^()]*\)|{_OF_RUN})\s*\}}\}}"
+_PER_RUN: Final = r"github\.(?:sha|run_id|run_number)"
+#: The expressions that are removed from a key, with their separator: a hash of files, or a part of `_PER_RUN`.
+_VARYING: Final = rf"[-|_]?\$\{{\{{\s*(?:hashFiles\([^()]*\)|{_PER_RUN})\s*\}}\}}"
 #: The arguments of `hashFiles`, if all are literal patterns and none is an exclusion.
 _PLAIN_PATTERNS: Final = r"(?:\s*'[^'!]+'\s*,?)+"
 #: Paths that are not converted: an exclusion, a parent directory, or the layer cache of Buildx.
@@ -47,7 +48,7 @@ _ON_MISS: Final = re.compile(
     r"(?:! *)?steps\.[\w-]+\.outputs\.cache-hit(?: *!= *'true')? *(?:\}\})?"
 )
 #: For each tool, the paths of its cache and the files that select it. Both are space-separated lists.
-_CACHES: Final = {
+_PACKAGE_CACHES: Final = {
     "pip": ("~/.cache/pip", "**/requirements*.txt pyproject.toml"),
     "pipenv": ("~/.cache/pipenv", "Pipfile.lock"),
     "poetry": ("~/.cache/pypoetry/cache ~/.cache/pypoetry/artifacts", "poetry.lock"),
@@ -68,17 +69,17 @@ _COMPILED: Final = frozenset({"bundler", "go", "cargo"})
 def cache_downloads(step: ActionStep, tool: str, files_input: str = "") -> None:
     """Add the cache of a package manager. The input `files_input` may name its lock files."""
     files = [step.scope.template(one) for one in step.lines(files_input)]
-    if tool not in _CACHES:
+    if tool not in _PACKAGE_CACHES:
         if tool not in {"", "false"}:
             step.job.conversion.drop(step.at, f"the cache '{shortened(tool)}' of {step.name}: it only saves time")
         return
-    paths, default_files = (one.split() for one in _CACHES[tool])
+    paths, default_files = map(str.split, _PACKAGE_CACHES[tool])
     # All jobs share a cache of downloads, such as `npm`. Compiled files get a key such as `go-test-{{ .matrix.os }}`.
     matrix_variables = step.scope.rows.names[:3]
-    of_job = [step.job.name, *(f"{{{{ .matrix.{name} }}}}" for name in matrix_variables)]
-    key = "-".join([tool, *of_job]) if tool in _COMPILED else tool
+    job_parts = [step.job.name, *(f"{{{{ .matrix.{name} }}}}" for name in matrix_variables)]
+    key = "-".join([tool, *job_parts]) if tool in _COMPILED else tool
     if all(one["key"] != key for one in step.job.caches):
-        paths = [_MOVED.get(one, one) for one in paths] if "rust" in step.job.toolchains else paths
+        paths = [_IN_RUST_IMAGE.get(one, one) for one in paths] if "rust" in step.job.toolchains else paths
         step.job.caches.append({"paths": paths, "key": key, "files": files or default_files})
 
 
@@ -105,90 +106,115 @@ def _rust_cache(step: ActionStep) -> None:
     step.say("old files in target/ are not pruned; pistage cache rm starts the cache again")
 
 
+class _GitHubCache(Frozen):
+    """A step with `actions/cache` or `actions/cache/restore`, and what its inputs convert to."""
+
+    source_key: str  # the input `key`, as written
+    source_paths: str  # the input `path`, as written
+    has_restore_keys: bool
+    hashed_files: list[str]  # the patterns in the key's `hashFiles(…)`
+    key: str  # converted, without the parts that vary
+    paths: list[str]  # converted; empty if the paths or the key cannot be converted
+    hit_readers: list[MapNode]  # the later steps that read the action's outputs, such as `cache-hit`
+
+    @property
+    def holds_only_downloads(self) -> bool:
+        return all(map(_DOWNLOADS.match, self.paths))
+
+
 def _cache(step: ActionStep) -> str:
-    """Convert a GitHub `actions/cache` step to a Pistage `cache`, or drop the step if that is unsafe.
-
-    Pistage may restore older contents than the key asks for, so a cache is converted only in two cases:
-
-    - Older contents are harmless (`is_safe`).
-    - Later steps read the output `cache-hit`, and a hit means the same as on GitHub (`has_same_hits`). The returned
-      script then sets that output.
-
-    In both cases, its paths must be supported, the step must be unconditional, and no step may test for 'false'.
-    """
-    step.ignore("save-always enablecrossosarchive upload-chunk-size")
-    key = step.source("key")
-    paths = step.source("path")
-    has_restore_keys = bool(step.source("restore-keys"))
-    if _is_per_run(key) and not has_restore_keys:
-        raise NotConvertedError("this cache passes files between jobs: write 'artifacts' and 'files'")
-    files = [one for arguments in _hash_arguments(key) for one in re.findall(r"'([^']+)'", arguments)]
-    try:
-        cached_paths = [step.scope.template(line.strip()) for line in paths.splitlines() if line.strip()]
-        name = step.scope.template(re.sub(_VARYING, "", key)) or "cache"
-    except NotConvertedError:
-        cached_paths = []  # the cache is then dropped below
-    is_downloads = all(map(_DOWNLOADS.match, cached_paths))
-    readers = _readers_of_hit(step)
-    is_safe = is_downloads or _accepts_older(step, key, files, readers, has_restore_keys=has_restore_keys)
-    has_same_hits = _has_same_hits(step, key, paths, cached_paths, readers)
-    is_equivalent = not _compares_with_false(readers) and (is_safe or has_same_hits)
-    has_supported_paths = bool(cached_paths) and not re.search(_UNSUPPORTED_PATHS, paths)
-    if not (has_supported_paths and is_equivalent and step.is_unconditional):
-        message = f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
+    """Convert a GitHub `actions/cache` step to a Pistage `cache`, or drop the step if that is unsafe."""
+    original = _read_cache(step)
+    has_same_hits = _has_same_hits(step, original)
+    if not _is_convertible(step, original, has_same_hits=has_same_hits):
+        message = f"{step.name} of {shortened(original.source_paths)}: the steps run as on a cache miss; see 'cache'"
         step.job.conversion.drop(step.at, message)
         return ""
     # Unless Rust is installed as a tool, the job may get Rust's official image, so cache that image's paths too.
-    moved = [] if "rust" in step.job.tools else _moved_paths(cached_paths)
-    cache: Draft = {"paths": [*cached_paths, *moved], "key": name}
-    if files:
-        cache["files"] = files
+    rust_paths = [] if "rust" in step.job.tools else _paths_in_rust_image(original.paths)
+    cache: Draft = {"paths": [*original.paths, *rust_paths], "key": original.key}
+    if original.hashed_files:
+        cache["files"] = original.hashed_files
     step.job.caches.append(cache)
     if step.name == "actions/cache/restore":
-        step.job.restored[paths] = cache
+        step.job.restored[original.source_paths] = cache
     # A hit is never reported for downloads: the image may keep them elsewhere, so later steps must still fetch them.
-    if not has_same_hits or is_downloads:
+    if not has_same_hits or original.holds_only_downloads:
         return ""
     # Unlike GitHub, Pistage also saves changes after a hit. A key with the job's name keeps them from other jobs.
     # `fallback` allows an older cache if the hashed files differ, as `restore-keys` does on GitHub.
-    cache |= {"key": f"{step.job.name}-{name}", "fallback": has_restore_keys}
+    cache |= {"key": f"{step.job.name}-{original.key}", "fallback": original.has_restore_keys}
     # The importer treats a step with this variable as a script, whose outputs later steps can read.
     step.scope.step["env"] = {"GITHUB_ACTION": step.id}
     return '[ "$PISTAGE_CACHE_HIT" != true ] || echo cache-hit=true >>"$GITHUB_OUTPUT"'
 
 
+def _read_cache(step: ActionStep) -> _GitHubCache:
+    step.ignore("save-always enablecrossosarchive upload-chunk-size")
+    source_key = step.source("key")
+    source_paths = step.source("path")
+    has_restore_keys = bool(step.source("restore-keys"))
+    if _is_per_run(source_key) and not has_restore_keys:
+        raise NotConvertedError("this cache passes files between jobs: write 'artifacts' and 'files'")
+    hashed_files = [file for arguments in _hash_arguments(source_key) for file in re.findall(r"'([^']+)'", arguments)]
+    try:
+        paths = [step.scope.template(line.strip()) for line in source_paths.splitlines() if line.strip()]
+        key = step.scope.template(re.sub(_VARYING, "", source_key)) or "cache"
+    except NotConvertedError:
+        paths = []
+        key = ""
+    return _GitHubCache(
+        source_key=source_key,
+        source_paths=source_paths,
+        has_restore_keys=has_restore_keys,
+        hashed_files=hashed_files,
+        key=key,
+        paths=paths,
+        hit_readers=_readers_of_hit(step),
+    )
+
+
+def _is_convertible(step: ActionStep, cache: _GitHubCache, *, has_same_hits: bool) -> bool:
+    """Return whether the job works with a Pistage cache, which may restore older contents than the key asks for."""
+    if _compares_with_false(cache.hit_readers):
+        return False
+    if not cache.paths or re.search(_UNSUPPORTED_PATHS, cache.source_paths):
+        return False
+    # Older contents must be harmless, or else the later steps must be able to recognize them by `cache-hit`.
+    tolerates_older = cache.holds_only_downloads or _gets_older_on_github(step, cache) or has_same_hits
+    return tolerates_older and step.is_unconditional
+
+
+def _gets_older_on_github(step: ActionStep, cache: _GitHubCache) -> bool:
+    """Return whether the job must already cope with older contents of the cache on GitHub."""
+    if _is_per_run(cache.source_key) and step.job.earlier:
+        # The job may rely on what an earlier job of this run saved. Pistage could restore another commit's cache.
+        return False
+    if cache.has_restore_keys:
+        return True
+    # A key without hashed files stays the same while the project changes, so GitHub restores old contents too.
+    return not cache.hashed_files and not cache.hit_readers
+
+
+def _has_same_hits(step: ActionStep, cache: _GitHubCache) -> bool:
+    """Return whether later steps read `cache-hit`, and a script can set it with the same meaning as on GitHub."""
+    if not cache.hit_readers or not all(_is_bash(step.job, reader) for reader in cache.hit_readers):
+        return False
+    if not _is_saved(step, cache.source_paths) or _is_per_run(cache.source_key):
+        return False
+    if not all(re.fullmatch(_PLAIN_PATTERNS, arguments) for arguments in _hash_arguments(cache.source_key)):
+        return False
+    return not any(map(_TOOLCHAIN_PATHS.match, cache.paths))
+
+
 def _is_per_run(key: str) -> bool:
     """Return whether a cache key differs for each commit or run, as `build-${{ github.sha }}` does."""
-    return re.search(_OF_RUN, key) is not None
+    return re.search(_PER_RUN, key) is not None
 
 
 def _hash_arguments(key: str) -> list[str]:
     """Return the text between the parentheses of each `hashFiles(…)` in a cache key."""
     return re.findall(r"hashFiles\(([^()]*)\)", key)
-
-
-def _accepts_older(
-    step: ActionStep, key: str, hashed_files: list[str], readers: list[MapNode], *, has_restore_keys: bool
-) -> bool:
-    """Return whether the job must already cope with older contents of the cache on GitHub."""
-    if _is_per_run(key) and step.job.earlier:
-        # The job may rely on what an earlier job of this run saved. Pistage could restore another commit's cache.
-        return False
-    if has_restore_keys:
-        return True
-    # A key without hashed files stays the same while the project changes, so GitHub restores old contents too.
-    return not hashed_files and not readers
-
-
-def _has_same_hits(step: ActionStep, key: str, paths: str, cached_paths: list[str], readers: list[MapNode]) -> bool:
-    """Return whether the steps `readers` can be told of a cache hit, and the hit would mean the same as on GitHub.
-
-    `paths` is the action's input `path` as written, and `cached_paths` has its converted lines.
-    """
-    is_read_by_bash = bool(readers) and all(_is_bash(step.job, one) for one in readers)
-    has_same_key = not _is_per_run(key) and all(re.fullmatch(_PLAIN_PATTERNS, one) for one in _hash_arguments(key))
-    has_toolchain_paths = any(map(_OF_TOOLCHAINS.match, cached_paths))
-    return is_read_by_bash and _is_saved(step, paths) and has_same_key and not has_toolchain_paths
 
 
 def _save(step: ActionStep) -> str:
@@ -258,11 +284,11 @@ def _compares_with_false(steps: list[MapNode]) -> bool:
     return "'false'" in text
 
 
-def _moved_paths(paths: list[str]) -> list[str]:
+def _paths_in_rust_image(paths: list[str]) -> list[str]:
     """Return where the official image of Rust keeps those of `paths` that it has moved."""
     moved: list[str] = []
     for path in paths:
-        moved += [path.replace(old, new) for old, new in _MOVED.items() if path.startswith(old)]
+        moved += [path.replace(old, new) for old, new in _IN_RUST_IMAGE.items() if path.startswith(old)]
     return moved
 
 

@@ -44,8 +44,9 @@ from pistage.importers.github.expressions import (
     planned_text,
     running_variable,
 )
+from pistage.importers.github.shell_quoting import ShellQuoting, quotings_in
 from pistage.importers.github.syntax import OPERATIONS, Tree, parts_of
-from pistage.value import Mutable, field, replace
+from pistage.value import Frozen, Mutable, field, replace
 
 _IS_PULL: Final = ".git.event == 'pull_request'"
 # On GitHub, the ref of a pull request ends in "/merge".
@@ -66,7 +67,7 @@ EVENT_NAMES: Final = {name: _event_condition(name) for name, _ in EVENTS.values(
 _IS_CLOSED: Final = ".git.event == 'pull_request_closed'"
 #: The properties that are known both while a pull request is open and when it is closed. Each row has the property's
 #: names (separated by spaces), its Pistage expression, and the environment variable that holds it, or "".
-_OF_PULL: Final = (
+_PULL_REQUEST_PROPERTIES: Final = (
     ("event.pull_request.html_url", ".git.pull_request.url", ""),
     ("event.pull_request.base.repo.full_name", ".git.repository", ""),
     ("head_ref event.pull_request.head.ref", ".git.pull_request.branch", "GITHUB_HEAD_REF"),
@@ -78,9 +79,9 @@ _OF_PULL: Final = (
 )
 
 
-def _pull_facts(is_pull: str) -> Iterator[tuple[str, Term]]:
+def _pull_request_terms(is_pull: str) -> Iterator[tuple[str, Term]]:
     """Yield the properties that describe a pull request, for the runs in which the condition `is_pull` holds."""
-    for names, expression, variable in _OF_PULL:
+    for names, expression, variable in _PULL_REQUEST_PROPERTIES:
         yield names, planned_text(f"{expression} if {is_pull} else ''", variable)
     yield "event.pull_request.head.repo.fork", planned_condition(f"{is_pull} and .git.pull_request.is_fork")
     is_draft = f"{is_pull} and not ({IS_QUEUED}) and .git.pull_request.is_draft"
@@ -91,7 +92,7 @@ def _pull_facts(is_pull: str) -> Iterator[tuple[str, Term]]:
 
 #: The properties of the `github` context. Names with the same value are separated by spaces. A term's `cases` maps each
 #: of its possible values to the condition under which it occurs.
-_NAMED: Final[Sequence[tuple[str, Term]]] = (
+_GITHUB_PROPERTIES: Final[Sequence[tuple[str, Term]]] = (
     ("event_name", replace(planned_choice(EVENT_NAMES, "push"), cases=EVENT_NAMES, variable="GITHUB_EVENT_NAME")),
     ("ref", planned_text(REF, "GITHUB_REF")),
     ("event.ref", planned_text(f"'' if {_IS_PULL} else .git.ref")),
@@ -116,17 +117,17 @@ _NAMED: Final[Sequence[tuple[str, Term]]] = (
         "event.pull_request.base.sha",
         planned_text(f".git.pull_request.base_commit if {_IS_PULL} and not ({IS_QUEUED}) else ''"),
     ),
-    *_pull_facts(_IS_PULL),
+    *_pull_request_terms(_IS_PULL),
     *(
         (name, running_variable(f"GITHUB_{name.upper()}"))
         for name in ("run_id", "run_number", "run_attempt", "job", "triggering_actor")
     ),
 )
-_FACTS: Final = {name: term for names, term in _NAMED for name in names.split()}
+_GITHUB_TERMS: Final = {name: term for names, term in _GITHUB_PROPERTIES for name in names.split()}
 #: The values that differ in a workflow which only closed pull requests start. For such a workflow, the module `events`
 #: adds them to `WorkflowContexts.values`.
 OF_CLOSED_PULL: Final[Mapping[str, Term]] = {
-    **{f"github.{name}": term for names, term in _pull_facts(_IS_CLOSED) for name in names.split()},
+    **{f"github.{name}": term for names, term in _pull_request_terms(_IS_CLOSED) for name in names.split()},
     "github.event_name": planned_choice({"pull_request": _IS_CLOSED}, "push"),
     "github.event.action": planned_choice({"closed": _IS_CLOSED}, "none"),
     "github.event.pull_request.merged": planned_condition(f"{_IS_CLOSED} and .git.pull_request.is_merged"),
@@ -158,22 +159,10 @@ _DIFFERENCES: Final = {
 #: How much of the script around an expression is examined to decide whether a shell variable can replace it.
 _CHARS_BEFORE: Final = 200
 _CHARS_AFTER: Final = 2
-#: The kind of quoting at a place where the shell expands no variables, other than single quotes. See `_quoting_in`.
-_NO_EXPANSION: Final = "closed"
-#: The kind of quoting outside of all quotes and parentheses.
-_UNQUOTED: Final = ""
 #: GitHub pastes an expression's value into a script. If the value matches one of these patterns, a shell variable
 #: behaves the same. `_OPTIONS` allows several words.
 WORD: Final = re.compile(r"[\w./:@+,-]*")
 _OPTIONS: Final = re.compile(r"(?:-[\w./:@+,= -]*)?")
-#: The tokens that matter for the quoting in a shell script. The alternatives are, in this order:
-#: - a character that is escaped with a backslash;
-#: - `<<<`, a here-string;
-#: - the start of a here-document, such as `<<'EOF'`: group 1 is the quote, if any, and group 2 is the delimiter;
-#: - `'`, `$'`, `(` or `$(`;
-#: - a `#` that starts a comment;
-#: - `"`, a backtick, `)`, a newline, or NUL, which stands for a `${{ }}` expression.
-_OF_SHELL: Final = re.compile(r"""\\[^\0]|<<<|<<-?[ \t]*(['"\\]?)([\w-]+)['"]?|\$?['(]|(?<!\S)#|["`)\n\0]""", re.DOTALL)
 #: Matches text that ends where a command's name begins: at the start, or after `;`, `&`, `|`, `(` or a line break.
 _BEFORE_COMMAND: Final = re.compile(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z")
 
@@ -209,14 +198,14 @@ class WorkflowContexts(Mutable):
         Any other tree is a function call.
         """
         if tree[0] != "name":
-            return self._call(scope, tree)
+            return self._function_value(scope, tree)
         path = tree[1:]
         name = self._full_name(path)
         if path[0] == "matrix":
             return self._matrix_value(scope, keys=path[1:])
         if name in self.values:
             return self.values[name]
-        return self._predefined(scope, name, path)
+        return self._predefined_value(scope, name, path)
 
     def _matrix_value(self, scope: ExpressionScope, keys: Sequence[str]) -> KnownTerm:
         """Return a matrix value for each matrix job. For `matrix.target.os`, `keys` is ("target", "os")."""
@@ -225,11 +214,11 @@ class WorkflowContexts(Mutable):
             values = {job: OPERATIONS["["](value, key) for job, value in values.items()}  # `value[key]`
         return KnownTerm(values)
 
-    def _predefined(self, scope: ExpressionScope, name: str, path: Sequence[str]) -> Term:
+    def _predefined_value(self, scope: ExpressionScope, name: str, path: Sequence[str]) -> Term:
         """Resolve a reference that is neither a matrix value nor in `values`. `name` is the dotted form of `path`."""
         is_for_closed_pull = OF_CLOSED_PULL.keys() <= self.values.keys()
         if name == "github.event.pull_request.base.sha" and is_for_closed_pull:
-            raise NotConvertedError(_why_not(name))  # a closed pull request has no base commit
+            raise NotConvertedError(_no_value_message(name))  # a closed pull request has no base commit
         if name in _DIFFERENCES:
             scope.conversion.change(self.at, f"'{name}' {_DIFFERENCES[name]}")
         constants = {**_CONSTANTS, "github.workflow": (self.workflow, "")}
@@ -240,9 +229,11 @@ class WorkflowContexts(Mutable):
             return scope.constant(self.ports[name])
         if name == "github.token":
             return scope.secret("github_token")
-        found = _FACTS.get(name[len("github.") :]) if path[0] == "github" else self._in_job(scope, path)
+        found = (
+            _GITHUB_TERMS.get(name[len("github.") :]) if path[0] == "github" else self._other_context_value(scope, path)
+        )
         if found is None:
-            raise NotConvertedError(_why_not(name))
+            raise NotConvertedError(_no_value_message(name))
         return found
 
     def _full_name(self, path: Sequence[str]) -> str:
@@ -256,7 +247,7 @@ class WorkflowContexts(Mutable):
             return wildcard
         return ".".join((*path[:-1], path[-1].replace("-", "_")))  # the outputs of tasks have no dashes
 
-    def _call(self, scope: ExpressionScope, tree: Tree) -> Term:
+    def _function_value(self, scope: ExpressionScope, tree: Tree) -> Term:
         """Evaluate a function whose value depends on the results of other jobs."""
         match tree:
             # A function without arguments, such as success()
@@ -275,7 +266,7 @@ class WorkflowContexts(Mutable):
                 return replace(planned_text(f"{results.expression} | join({separator})"), template=template)
         raise NotConvertedError(f"the function {tree[0]} is not converted here: compute the value in a script")
 
-    def _in_job(self, scope: ExpressionScope, path: Sequence[str]) -> Term | None:  # noqa: PLR0911 - one per context
+    def _other_context_value(self, scope: ExpressionScope, path: Sequence[str]) -> Term | None:  # noqa: PLR0911 - one per context
         """Resolve a reference to a context other than `github`. Return None if it has no equivalent."""
         match path:
             case ("vars", name) if name.isidentifier() and name.isascii():
@@ -304,14 +295,14 @@ class WorkflowContexts(Mutable):
                 variable = assignment[0]  # the name as the script spells it
                 return running_variable(variable) if variable.isidentifier() else None
             case ("env", name) if name in self.env:
-                return self._declared(scope, *self.env[name])
+                return self._declared_variable(scope, *self.env[name])
         return None
 
     def _find_assignment(self, name: str) -> re.Match[str] | None:
         """Find `NAME=` or `NAME<<`, in any case, in the scripts that write to $GITHUB_ENV. The match is the name."""
         return re.search(rf"(?i)\b{re.escape(name)}(?==|<<)", self.env_scripts)
 
-    def _declared(self, scope: ExpressionScope, variable: str, text: str) -> Term:
+    def _declared_variable(self, scope: ExpressionScope, variable: str, text: str) -> Term:
         """Return the value of `env.VARIABLE`, which the workflow declares as `text`."""
         # A declaration cannot read the variables of its own `env` block. A step's `env` can read the job's variables,
         # and a job's `env` can read no variables.
@@ -330,7 +321,7 @@ class WorkflowContexts(Mutable):
         return scope.joined([term]) if isinstance(term, KnownTerm) or not term.is_text else term
 
 
-def _why_not(name: str) -> str:
+def _no_value_message(name: str) -> str:
     hints = {
         "env": "nothing earlier in this file sets it",
         "steps": "only outputs of earlier scripts are converted",
@@ -354,51 +345,68 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
     """
     parts = parts_of(text)
     masked = "".join(part if isinstance(part, str) else "\0" for part in parts)  # each expression becomes one NUL
-    places = zip(_quoting_in(masked), re.finditer("\0", masked), strict=True)
-    made = []
+    places = _places_in(masked)
+    pieces = []
     for part in parts:
         if isinstance(part, str):
-            made.append(part)
-            continue
-        quoting, found = next(places)
-        before = masked[max(0, found.start() - _CHARS_BEFORE) : found.start()]
-        after = masked[found.end() : found.end() + _CHARS_AFTER]
-        made.append(_in_script(scope.evaluate(part), scope, quoting, before, after))
-    return "".join(made)
+            pieces.append(part)
+        else:
+            place = next(places)
+            pieces.append(_shell_text_of(scope.evaluate(part), scope, place))
+    return "".join(pieces)
 
 
-def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, after: str) -> str:
-    """Return the shell text for one expression.
+class _ScriptPlace(Frozen):
+    """The surroundings of one expression in a shell script."""
 
-    `quoting` is a result of `_quoting_in`. `before` is up to 200 characters of the script before the expression, and
-    `after` is the two characters that follow it.
-    """
-    # A variable reference does not work as part of another reference, after an escape, or as an assignment's name.
-    can_expand = quoting != _NO_EXPANSION and not before.endswith(("$", "\\", "{")) and not after.startswith("=")
+    quoting: ShellQuoting
+    before: str  # up to `_CHARS_BEFORE` characters
+    after: str  # up to `_CHARS_AFTER` characters
+
+    @property
+    def can_expand(self) -> bool:
+        """Return whether a reference to a shell variable works here."""
+        if self.quoting is ShellQuoting.NO_EXPANSION:
+            return False
+        # It does not work as part of another reference, after an escape, or as the name in an assignment.
+        return not self.before.endswith(("$", "\\", "{")) and not self.after.startswith("=")
+
+
+def _places_in(masked_script: str) -> Iterator[_ScriptPlace]:
+    for quoting, nul in zip(quotings_in(masked_script), re.finditer("\0", masked_script), strict=True):
+        before = masked_script[max(0, nul.start() - _CHARS_BEFORE) : nul.start()]
+        after = masked_script[nul.end() : nul.end() + _CHARS_AFTER]
+        yield _ScriptPlace(quoting=quoting, before=before, after=after)
+
+
+def _shell_text_of(term: Term, scope: ExpressionScope, place: _ScriptPlace) -> str:
+    """Return what replaces one expression in the script: its literal value, or a reference to a variable."""
     if isinstance(term, KnownTerm):
         texts = term.texts
         is_same_for_all_jobs = len(set(texts.values())) == 1
-        has_usable_variable = term.variable and can_expand
+        has_usable_variable = term.variable and place.can_expand
         if is_same_for_all_jobs and not has_usable_variable:
             return texts[scope.jobs[0]]
         # Use a variable if it behaves like the pasted value. Otherwise, each value needs its own copy of the step.
-        if not can_expand or _has_shell_syntax(texts, quoting, before):
+        if not place.can_expand or _has_shell_syntax(texts, place):
             raise VariesError(texts)
-    elif not can_expand:
+    elif not place.can_expand:
         raise NotConvertedError("the shell does not expand variables at this position: pass its value through 'env'")
-    elif _may_be_whole_script(term, quoting, before, after):
+    elif _may_be_whole_script(term, place):
         raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
     word = scope.word(term)
-    return f"'\"{word}\"'" if quoting == "'" else word  # leave the single quotes around it: 'a'"${NAME}"'b'
+    if place.quoting is ShellQuoting.SINGLE_QUOTES:
+        return f"'\"{word}\"'"  # closes the quotes and opens them again: 'a'"${NAME}"'b'
+    return word
 
 
-def _has_shell_syntax(texts: Mapping[int, str], quoting: str, before: str) -> bool:
-    """Return whether the value of any matrix job, if pasted after `before`, could act as shell syntax."""
+def _has_shell_syntax(texts: Mapping[int, str], place: _ScriptPlace) -> bool:
+    """Return whether the value of any matrix job, if pasted at `place`, could act as shell syntax."""
     if any("'" in text for text in texts.values()):
         return True
-    if quoting == "'":  # nothing else is special inside single quotes
+    if place.quoting is ShellQuoting.SINGLE_QUOTES:  # nothing else is special there
         return False
-    starts_word = before[-1:].isspace()
+    starts_word = place.before[-1:].isspace()
     return not all(_is_plain(text, starts_word=starts_word) for text in texts.values())
 
 
@@ -409,87 +417,15 @@ def _is_plain(text: str, *, starts_word: bool) -> bool:
     return starts_word and _OPTIONS.fullmatch(text) is not None
 
 
-def _may_be_whole_script(term: Term, quoting: str, before: str, after: str) -> bool:
+def _may_be_whole_script(term: Term, place: _ScriptPlace) -> bool:
     """Return whether an expression stands in the place of a command, and may hold more than a program's name.
 
     A line that is only `${{ inputs.command }}` may run a whole script, which the shell would not parse from a variable.
     In `${{ steps.find.outputs.python }} -m build`, the value only names a program, which a variable can do too.
     """
-    is_unquoted = quoting in {_UNQUOTED, "("}
-    ends_word = not after[:1].strip()
-    names_program = isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after)  # an argument follows
-    return is_unquoted and ends_word and not names_program and _BEFORE_COMMAND.search(before) is not None
-
-
-def _quoting_in(script: str) -> Iterator[str]:
-    """Yield the kind of shell quoting around each `${{ }}` expression in a GitHub Actions script.
-
-    In `script`, the caller has replaced each expression with a NUL character. Each result is one of these:
-
-    - `'`: inside single quotes.
-    - `_NO_EXPANSION`: in another place where the shell expands no variables, which is `$'…'` or a quoted here-document.
-    - `"`, `(` or a backtick: directly inside that construct, where variables are expanded.
-    - `_UNQUOTED`: anywhere else. Variables are expanded.
-    """
-    stack = [_UNQUOTED]  # the top level, and then the open quotes and parentheses, innermost last
-    documents = []  # (delimiter, quoting) of each here-document whose body starts at the next line
-    at = 0
-    while found := _OF_SHELL.search(script, at):
-        token = found[0]
-        at = found.end()
-        innermost = stack[-1]
-        delimiter_quote, new_delimiter = found.groups()  # set only if the token starts a here-document
-        if token == "\0":
-            yield _NO_EXPANSION if innermost == "$'" else innermost
-        elif _may_hide_closing_quote(token, innermost):
-            at = found.start() + 1  # scan the rest of the token again
-        elif _closes(token, innermost):
-            stack.pop()
-        elif _opens(token, innermost):
-            stack.append(token.replace("$(", "("))
-        elif innermost in {"'", "$'", '"'}:
-            continue  # quotes contain no comments or here-documents
-        elif new_delimiter:  # the start of a here-document, whose body expands nothing if its delimiter is quoted
-            documents.append((new_delimiter, _NO_EXPANSION if delimiter_quote else _UNQUOTED))
-        elif token == "#":  # skip the comment, up to the end of its line
-            end = _end_of_match(r"(?=\n)|\Z", script, at)
-            yield from [_UNQUOTED] * script.count("\0", at, end)
-            at = end
-        elif token == "\n" and documents:  # skip the body of the here-document, up to the line with its delimiter
-            delimiter, quoting = documents.pop(0)
-            end = _end_of_match(rf"(?m)^\t*{delimiter}$|\Z", script, at)
-            yield from [quoting] * script.count("\0", at, end)
-            at = end
-
-
-def _may_hide_closing_quote(token: str, innermost: str) -> bool:
-    """Return whether `token` has no meaning inside the open quotes, but may contain the quote that ends them.
-
-    For example, the end of `'cost in $'` is scanned as the token `$'`.
-    """
-    if innermost == "'":
-        return len(token) > 1
-    return innermost == '"' and token.startswith("<<")
-
-
-def _closes(token: str, innermost: str) -> bool:
-    """Return whether `token` ends the innermost open quote or parenthesis."""
-    if innermost == "$'":
-        return token == "'"
-    return token == innermost or (token == ")" and innermost == "(")
-
-
-def _opens(token: str, innermost: str) -> bool:
-    """Return whether `token` opens a quote, a parenthesis or a command substitution inside `innermost`."""
-    if innermost in {"'", "$'"}:
+    ends_word = not place.after[:1].strip()
+    if place.quoting is not ShellQuoting.BARE or not ends_word:
         return False
-    if token in {"$(", "`"}:  # a command substitution also opens inside double quotes
-        return True
-    return innermost != '"' and token in {"(", '"', "'", "$'"}
-
-
-def _end_of_match(pattern: str, script: str, start: int) -> int:
-    """Return where the first match of `pattern` from `start` ends. The pattern must also match the script's end."""
-    found = re.compile(pattern).search(script, start)
-    assert found is not None, "a script has an end"
-    return found.end()
+    if isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", place.after):  # an argument follows
+        return False
+    return _BEFORE_COMMAND.search(place.before) is not None

@@ -1,4 +1,8 @@
-"""Tracks a run's progress for display. It is built from the run and its plan, and updated by the run's events."""
+"""Tracks a run's progress for display, and formats its states.
+
+`RunProgress` is built from the run and its plan, and updated by the run's events. It has a `TaskProgress` for each
+task, which has a `ProgressItem` for each step. The `format_*` functions turn states into phrases for every screen.
+"""
 
 from __future__ import annotations
 
@@ -133,12 +137,9 @@ class RunProgress:
         self._matrices: dict[str, Mapping[str, Any]] = {}  # the plans of the tasks that have a matrix, by name
         self.tasks = {task["name"]: self._add(task, task["name"]) for task in self._planned.uncalled}
         self.add_tasks_of(run)
-        self._busy: set[str] = set()  # names of the tasks that are queued or running
-        self._asking: set[str] = set()  # names of the tasks that wait for an approval
+        self._idle_clock = _IdleClock(self.run)
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
-        with_cleanup = [task for task in plan["tasks"] if _contains_cleanup(task["body"]) or _is_cleanup(task)]
-        # The longest time that a task may clean up after a cancel, or 0 if no task has anything to clean up.
-        self._cleanup_s = max((task.get("cleanup_s", limits.CLEANUP_S) for task in with_cleanup), default=0.0)
+        self._cleanup_s = _longest_cleanup_s(plan["tasks"])
 
     @property
     def is_over(self) -> bool:
@@ -152,8 +153,8 @@ class RunProgress:
                 self._add_item(task["name"], call)
             elif task.get("leg_of"):
                 self.task(task["name"])  # the lookup adds the matrix job
-            if task.get("kept_from") and (known := self.task(task["name"])) is not None:
-                _copy_kept_steps(known, task)
+            if task.get("kept_from") and (tracked := self.task(task["name"])) is not None:
+                _copy_kept_steps(tracked, task)
 
     def apply(self, event: Event) -> None:
         """Update the progress from an event. Unknown kinds of event, from a newer master, are ignored."""
@@ -164,7 +165,7 @@ class RunProgress:
             case "run_started":
                 self.run.state = "running"
             case "run_finished":
-                self._end(self.run, fields, at)
+                _finish(self.run, fields, at)
             case "run_cancelling":
                 may_clean_up = self._cleanup_s and not fields.get("is_final")  # a final cancel stops the cleanup too
                 cleanup_note = f"; steps that run `always` may clean up for up to {self._cleanup_s / 60:g} minutes"
@@ -175,22 +176,7 @@ class RunProgress:
                 _apply_hold(event, task)
             case _ if task is not None:
                 self._apply_to_task(event, task, at)
-                self._count_idle_time(task, at)
-
-    def _count_idle_time(self, task: TaskProgress, at: datetime) -> None:
-        """Stop the run's clock while the run only waits for approvals, as the masters do."""
-        if task.state in {"queued", "running"}:
-            self._busy.add(task.name)
-        else:
-            self._busy.discard(task.name)
-        if task.asked:
-            self._asking.add(task.name)
-        else:
-            self._asking.discard(task.name)
-        run = self.run
-        if run.idle_since is not None:
-            run.idle_s += (at - run.idle_since).total_seconds()
-        run.idle_since = at if self._asking and not self._busy else None
+                self._idle_clock.note_change(task, at)
 
     def _apply_to_task(self, event: Event, task: TaskProgress, at: datetime) -> None:
         fields = event.fields
@@ -211,14 +197,14 @@ class RunProgress:
                 task.is_reused = True
                 self._add_notes(fields.get("notes") or [])
             case "task_assigned":
-                self._assign(task, at)
-                # Prefer the event's attempt number to the count that `_assign` keeps. That count is too low for a
-                # probe (a task that repeats until a condition holds), because its earlier attempts' events are deleted.
+                _begin_attempt(task, at)
+                # Prefer the event's number to our own count, which is too low for a probe (a task that repeats until a
+                # condition holds), because the events of its earlier attempts are deleted.
                 task.attempts = fields.get("number", task.attempts)
             case "attempt_accepted" | "attempt_noted" | "attempt_waits":
                 self._apply_to_attempt(event, task)
             case "step_started" | "step_finished":
-                self._apply_to_step(event, task, at)
+                _apply_to_step(event, task, at)
             case "task_retried":
                 task.state = "queued"
                 task.reason = str(fields.get("reason") or "")
@@ -226,7 +212,7 @@ class RunProgress:
                     self._add_notes([RETRIES])
             case "task_finished":
                 task.asked = []
-                self._end(task, fields, at)
+                _finish(task, fields, at)
 
     def _apply_to_attempt(self, event: Event, task: TaskProgress) -> None:
         fields = event.fields
@@ -242,20 +228,6 @@ class RunProgress:
                 task.is_waiting = bool(fields["reason"])
                 # An "unplaced" attempt waits for capacity on its agent.
                 task.state = "queued" if fields.get("is_unplaced") else "running"
-
-    def _apply_to_step(self, event: Event, task: TaskProgress, at: datetime) -> None:
-        fields = event.fields
-        match event.kind:
-            case "step_started":
-                step = _find_or_add_step(task, fields)
-                step.state = "running"
-                step.started_at = at
-                step.finished_at = None
-            case "step_finished":
-                step = _find_or_add_step(task, fields)
-                self._end(step, fields, at)
-                if task.is_probe and step.state == "failed" and step.exit_code == NOT_YET:
-                    step.state = "not yet"
 
     def hold_lines(self, task: TaskProgress) -> list[str]:
         """Return lines that list a task's paused steps and the commands to debug or resume them, if there are any."""
@@ -285,22 +257,18 @@ class RunProgress:
 
         `name` differs from the name in `plan` for a matrix job, an item and the tasks within an item.
         """
-        task = self.every_task[name] = _task({**plan, "name": name, "needs": self._planned.needs_of(plan)})
-        task.groups = (group, *group.groups) if group else ()
+        task = _new_task({**plan, "name": name, "needs": self._planned.needs_of(plan)})
         task.is_call = bool(plan.get("call"))
-        for outer in task.groups:
-            # `legs` lists only tasks that contain no others. For example, if a call contains the matrix `test`, the
-            # matrix counts as a leg of the call only until its first job is added.
-            direct_group = task.groups[0]
-            outer.legs.pop(direct_group.name, None)
-            outer.legs[name] = task
-        if plan.get("matrix"):
+        self.every_task[name] = task
+        if group is not None:
+            _join_group(task, group)
+        if plan.get("matrix"):  # its jobs or items are added when they appear
             self._matrices[name] = plan
-        else:
-            for member in self._planned.members.get(plan["name"], ()):
-                # A member's name starts with the planned name of its call. Replace that prefix with `name`.
-                member_name = name + member["name"].removeprefix(plan["name"])
-                self._add(member, member_name, task)
+            return task
+        for member in self._planned.members.get(plan["name"], ()):
+            # A member's name starts with the planned name of its call. Replace that prefix with `name`.
+            member_name = name + member["name"].removeprefix(plan["name"])
+            self._add(member, member_name, task)
         return task
 
     def label(self, chunk: Source) -> str:
@@ -311,8 +279,8 @@ class RunProgress:
         step = task.steps.get(chunk.step) if task else None
         services = task.services if task else {}
         name = step.name if step else services.get(chunk.step, chunk.step)
-        again = f" (attempt {chunk.attempt})" if chunk.attempt > 1 else ""
-        return f"{shortened(chunk.task)}/{shortened(name)}{again}"
+        attempt_suffix = f" (attempt {chunk.attempt})" if chunk.attempt > 1 else ""
+        return f"{shortened(chunk.task)}/{shortened(name)}{attempt_suffix}"
 
     def is_single(self, task: str | None = None, step: str | None = None) -> bool:
         """Return whether all logs of the run, or of the given task or step, come from a single step.
@@ -338,31 +306,9 @@ class RunProgress:
             rows.setdefault(depth[name], []).append(task)
         return [rows[level] for level in sorted(rows)]
 
-    def _assign(self, task: TaskProgress, at: datetime) -> None:
-        for group in (one for one in task.groups if one.started_at is None):
-            group.state = "running"
-            group.started_at = at
-        task.attempts += 1
-        task.state = "running"
-        task.reason = ""
-        task.started_at = at
-        task.finished_at = None
-        for step in task.steps.values():
-            step.state = "pending"
-            step.started_at = None
-            step.finished_at = None
-            step.exit_code = None
-            step.reason = ""
-
     def _add_notes(self, notes: Sequence[str]) -> None:
         lines = [terminal.one_line(str(note)) for note in notes]
         self.notes += [line for line in lines if line not in self.notes]
-
-    def _end(self, work: ProgressItem, fields: Mapping[str, Any], at: datetime) -> None:
-        work.state = str(fields.get("state", ""))
-        work.finished_at = at
-        work.reason = terminal.one_line(str(fields.get("reason") or ""))
-        work.exit_code = fields.get("exit_code")
 
 
 def shortened(name: str) -> str:
@@ -433,6 +379,79 @@ def cleanup_left_s(tasks: Sequence[Task]) -> float:
     return max((-seconds for seconds in seconds_past_end), default=0.0)
 
 
+class _IdleClock:
+    """Stops the run's clock while the run only waits for approvals, as the masters do."""
+
+    def __init__(self, run: ProgressItem) -> None:
+        self._run = run
+        self._active: set[str] = set()  # names of the tasks that are queued or running
+        self._awaiting_approval: set[str] = set()
+
+    def note_change(self, task: TaskProgress, at: datetime) -> None:
+        self._active.discard(task.name)
+        self._awaiting_approval.discard(task.name)
+        if task.state in {"queued", "running"}:
+            self._active.add(task.name)
+        if task.asked:
+            self._awaiting_approval.add(task.name)
+        if self._run.idle_since is not None:
+            self._run.idle_s += (at - self._run.idle_since).total_seconds()
+        is_idle = self._awaiting_approval and not self._active
+        self._run.idle_since = at if is_idle else None
+
+
+def _join_group(task: TaskProgress, group: TaskProgress) -> None:
+    """Make `task` a leg of `group`, and of every group around that.
+
+    Only tasks that contain no others are legs. If a call contains the matrix `test`, the first job of `test` therefore
+    replaces `test` among the call's legs.
+    """
+    task.groups = (group, *group.groups)
+    for enclosing in task.groups:
+        enclosing.legs.pop(group.name, None)
+        enclosing.legs[task.name] = task
+
+
+def _begin_attempt(task: TaskProgress, at: datetime) -> None:
+    for group in task.groups:
+        if group.started_at is None:
+            group.state = "running"
+            group.started_at = at
+    task.attempts += 1
+    task.state = "running"
+    task.reason = ""
+    task.started_at = at
+    task.finished_at = None
+    for step in task.steps.values():
+        step.state = "pending"
+        step.started_at = None
+        step.finished_at = None
+        step.exit_code = None
+        step.reason = ""
+
+
+def _finish(item: ProgressItem, fields: Mapping[str, Any], at: datetime) -> None:
+    item.state = str(fields.get("state", ""))
+    item.finished_at = at
+    item.reason = terminal.one_line(str(fields.get("reason") or ""))
+    item.exit_code = fields.get("exit_code")
+
+
+def _apply_to_step(event: Event, task: TaskProgress, at: datetime) -> None:
+    fields = event.fields
+    match event.kind:
+        case "step_started":
+            step = _find_or_add_step(task, fields)
+            step.state = "running"
+            step.started_at = at
+            step.finished_at = None
+        case "step_finished":
+            step = _find_or_add_step(task, fields)
+            _finish(step, fields, at)
+            if task.is_probe and step.state == "failed" and step.exit_code == NOT_YET:
+                step.state = "not yet"
+
+
 def _find_or_add_step(task: TaskProgress, fields: Mapping[str, Any]) -> ProgressItem:
     """Return the step that an event's `fields` name. Add it to `task` if it is not tracked yet."""
     step_id = str(fields["step"])
@@ -453,6 +472,13 @@ def _apply_hold(event: Event, task: TaskProgress) -> None:
         step.state = "running"
 
 
+def _longest_cleanup_s(tasks: Sequence[Mapping[str, Any]]) -> float:
+    """Return how long any of the planned tasks may clean up after a cancel, or 0 if none has anything to clean up."""
+    with_cleanup = [task for task in tasks if _contains_cleanup(task["body"]) or _is_cleanup(task)]
+    times_s: list[float] = [task.get("cleanup_s", limits.CLEANUP_S) for task in with_cleanup]
+    return max(times_s, default=0.0)
+
+
 def _is_cleanup(node: Mapping[str, Any]) -> bool:
     """Return whether a task or step counts as cleanup: it comes after others and has `when: always`, so it runs even
     after a cancel.
@@ -466,7 +492,7 @@ def _contains_cleanup(block: Mapping[str, Any]) -> bool:
     return any(_is_cleanup(child) or _contains_cleanup(child) for child in children)
 
 
-def _task(plan: Mapping[str, Any]) -> TaskProgress:
+def _new_task(plan: Mapping[str, Any]) -> TaskProgress:
     rows = list(_rows(plan["body"], 0))
     steps = {row.step: ProgressItem(row.label) for row in rows if row.step is not None}
     retries = (plan.get("retry") or {}).get("limits") or {}
@@ -477,18 +503,18 @@ def _task(plan: Mapping[str, Any]) -> TaskProgress:
     return task
 
 
-def _copy_kept_steps(task: TaskProgress, kept: Task) -> None:
+def _copy_kept_steps(task: TaskProgress, record: Task) -> None:
     """Fill in the displayed step results of a task that a retried run does not run again.
 
-    The new run has no events for those steps, so their results are copied from the API record `kept` into `task`.
+    The new run has no events for those steps, so their results are copied from its API `record` into `task`.
     """
-    last = (kept.get("attempts") or [{}])[-1]
-    for step in last.get("steps") or []:
-        if (known := task.steps.get(step["id"])) is not None:
-            known.state = step["state"]
-            known.exit_code = step.get("exit_code")
-            known.started_at = stdio.parse_time(step.get("started_at"))
-            known.finished_at = stdio.parse_time(step.get("finished_at"))
+    last_attempt = (record.get("attempts") or [{}])[-1]
+    for step in last_attempt.get("steps") or []:
+        if (tracked := task.steps.get(step["id"])) is not None:
+            tracked.state = step["state"]
+            tracked.exit_code = step.get("exit_code")
+            tracked.started_at = stdio.parse_time(step.get("started_at"))
+            tracked.finished_at = stdio.parse_time(step.get("finished_at"))
 
 
 def _rows(node: Mapping[str, Any], depth: int) -> Iterator[Row]:

@@ -2,11 +2,15 @@
 
 Names are converted to upper case and prefixed with PLUGIN_. A list of scalars is joined with commas. Mappings and other
 lists become JSON.
+
+`{from_secret: NAME}` can stand anywhere in a setting. Its "place" tells the agent where to insert the secret: it is the
+variable's name, followed by `INSIDE` and an index for each level of nesting. For example, the second item of the list
+`tokens` has the place "PLUGIN_TOKENS" + INSIDE + "1".
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from pistage.core.definition.document.fields import map_field
@@ -32,7 +36,7 @@ class PluginSettings(Frozen, kw_only=False):
     """The `settings` of a plugin step, converted to environment variables.
 
     In `env`, a template that must be evaluated during the run is a `RuntimeString`. `secrets` has an entry for each
-    `from_secret` in the settings.
+    `from_secret` in the settings, by its place.
     """
 
     env: Mapping[str, str]
@@ -48,68 +52,72 @@ def plugin_settings(
     the caller has already processed the templates, as for a JSON pipeline file.
     """
     mapping = map_field(report, node, "settings", "a mapping of names to values")
-    names: dict[str, str] = {}  # the name of the setting behind each variable
-    found: dict[str, str] = {}
+    if mapping is None:
+        return PluginSettings({}, {})
+    env: dict[str, str] = {}
     secrets: dict[str, StepSecret] = {}
-    entries = mapping.entries if mapping is not None else {}
-    for name, item in entries.items():
-        assert mapping is not None, "it has entries"
-        variable = PREFIX + "".join("_" if char in "-. " else char for char in name).upper()
-        if is_null(item) or not is_variable(report, mapping.keys[name], variable):
-            continue
-        if variable in names:
-            message = f"the settings '{names[variable]}' and '{shortened(name)}' are both {variable}"
-            report.error(mapping.keys[name], "repeated-key", message, "keep one of them")
-        names[variable] = name
-        secret_names: dict[str, Node] = {}  # filled by `_without_secrets`
-        rest = _without_secrets(item, variable, secret_names)
+    for variable, setting in _variables_of(mapping, report):
+        secret_names: dict[str, Node] = {}
+        masked = _extract_secrets(setting, variable, into=secret_names)
         for place, secret_name in secret_names.items():
             rendered = renderer.node(secret_name, scope, report) if has_templates else secret_name
-            secrets |= _secret(report, place, rendered)
+            if (secret := _read_secret(report, place, rendered)) is not None:
+                secrets[place] = secret
         if variable in secret_names:  # the whole setting is one secret
             continue
-        value = _value_without_rendering(rest)  # replaced below if there are templates to render
-        is_known = True  # false after an error in a template, or if its value cannot be computed yet
+        value = _value_without_rendering(masked)
         if has_templates:
             # The templates may use runtime expressions (`LATE`) and secrets.
-            value, is_known = renderer.value(rest, scope, report, SpecialValues.LATE | SpecialValues.SECRET)
+            value, is_known = renderer.value(masked, scope, report, SpecialValues.LATE | SpecialValues.SECRET)
+            if not is_known:  # a template has an error, or its value cannot be computed yet
+                continue
         try:
-            if is_known:
-                found[variable] = _text(value, renderer.fuel, has_secrets=bool(secret_names))
+            env[variable] = _variable_text(value, renderer.fuel, has_secrets=bool(secret_names))
         except TemplateError as error:
-            report.error(item, error.code, error.message, error.hint)
-    return PluginSettings(found, secrets)
+            report.error(setting, error.code, error.message, error.hint)
+    return PluginSettings(env, secrets)
 
 
-def _without_secrets(node: Node, place: str, named: dict[str, Node]) -> Node:
-    """Replace each `{from_secret: NAME}` in a plugin setting with a placeholder, and return the new node.
+def _variables_of(settings: MapNode, report: DocumentReport) -> Iterator[tuple[str, Node]]:
+    """Yield the variable's name and the value of each setting that is not null. Report invalid and repeated names."""
+    setting_names: dict[str, str] = {}  # by variable
+    for name, setting in settings.entries.items():
+        variable = PREFIX + "".join("_" if char in "-. " else char for char in name).upper()
+        if is_null(setting) or not is_variable(report, settings.keys[name], variable):
+            continue
+        if variable in setting_names:
+            message = f"the settings '{setting_names[variable]}' and '{shortened(name)}' are both {variable}"
+            report.error(settings.keys[name], "repeated-key", message, "keep one of them")
+        setting_names[variable] = name
+        yield variable, setting
 
-    Each secret's name is added to the dict `named`. The dict key identifies where the secret belongs: the setting's
-    environment variable, followed by the secret's position within the setting's value. For example, the second item of
-    the list `tokens` has the key "PLUGIN_TOKENS" + INSIDE + "1".
-    """
+
+def _extract_secrets(node: Node, place: str, *, into: dict[str, Node]) -> Node:
+    """Return `node` with a placeholder for each `{from_secret: NAME}`, and store each NAME `into` a dict, by place."""
     match node:
         case MapNode() if FROM_SECRET in node.entries:
-            named[place] = node.entries[FROM_SECRET]
+            into[place] = node.entries[FROM_SECRET]
             return ScalarNode(text=HIDDEN)
         case MapNode():
-            entries = enumerate(node.entries.items())
-            made = {key: _without_secrets(item, f"{place}{INSIDE}{at}", named) for at, (key, item) in entries}
-            return replace(node, entries=made)
+            entries = {}
+            for index, (key, item) in enumerate(node.entries.items()):
+                entries[key] = _extract_secrets(item, f"{place}{INSIDE}{index}", into=into)
+            return replace(node, entries=entries)
         case ListNode():
-            items = (_without_secrets(item, f"{place}{INSIDE}{at}", named) for at, item in enumerate(node.items))
+            items = []
+            for index, item in enumerate(node.items):
+                items.append(_extract_secrets(item, f"{place}{INSIDE}{index}", into=into))
             return replace(node, items=tuple(items))
         case _:
             return node
 
 
-def _secret(report: DocumentReport, place: str, node: Node) -> dict[str, StepSecret]:
-    """Read one `from_secret`. Return it under `place`, its key from `_without_secrets`, or {} if it is unreadable."""
+def _read_secret(report: DocumentReport, place: str, node: Node) -> StepSecret | None:
     secret = secret_field(report, place, node)
     is_nested = INSIDE in place
     if secret is not None and secret.is_file and is_nested:
         report.error(node, "bad-secret", "a secret inside a list or a mapping cannot be a file", "remove 'as'")
-    return {} if secret is None else {place: secret}
+    return secret
 
 
 def _value_without_rendering(node: Node) -> Value:
@@ -124,7 +132,7 @@ def _value_without_rendering(node: Node) -> Value:
     return runtime_structure(value) or value
 
 
-def _text(value: Value, fuel: Fuel, *, has_secrets: bool) -> str:
+def _variable_text(value: Value, fuel: Fuel, *, has_secrets: bool) -> str:
     """Convert a plugin setting to the string for its environment variable.
 
     A setting that contains secrets is returned as JSON instead. The agent builds the final string from that JSON.

@@ -49,41 +49,46 @@ def read_document(
     """
     report = lint_report.for_document(action)
     try:
-        written = _text_in(text, bytes_max)
-        # If a file of a commit could not be read, its text is replaced by the marker `UNREADABLE` and the reason.
-        if written.startswith(UNREADABLE):
-            raise UnreadableError("unreadable", shortened(written.removeprefix(UNREADABLE), 200), "", SourcePosition())
-        try:
-            read = parse(written)
-            document = Document(_root(read.root), read.normalised)
-        except UnreadableError as error:
-            # The text may belong to another tool. Then return its pipeline, or raise a more helpful error than the
-            # parser's. The outer handler reports whichever error is raised.
-            if may_be_foreign and error.code in _READ_BY_OTHERS:
-                foreign = _foreign(written, report)
-                if foreign:
-                    return foreign
-            if action is None:
-                _refuse_other_file_type(written, error.at)
-            raise
+        source = _source_of(text, bytes_max)
     except UnreadableError as error:
         report.error(error.at, error.code, error.message, error.hint)
         return None
-    lint_report.sources[action] = SourceText(written, document.root)
-    for warning in read.remarks:
+    try:
+        tree = parse(source)
+        root = _root_mapping(tree.root)
+    except UnreadableError as error:
+        if may_be_foreign and error.code in _READ_BY_OTHERS and (foreign := _read_foreign(source, report)):
+            return foreign
+        # If the user submitted another type of file, saying so is more helpful than the parser's error.
+        wrong_type = _file_type_error(source, error.at) if action is None else None
+        reported = error if wrong_type is None else wrong_type
+        report.error(reported.at, reported.code, reported.message, reported.hint)
+        return None
+    lint_report.sources[action] = SourceText(source, root)
+    for warning in tree.remarks:
         report.warn(warning.place, warning.code, warning.message, warning.hint)
-    return document
+    return Document(root, tree.normalised)
 
 
-def _refuse_other_file_type(text: str, at: SourcePosition) -> None:
-    """Raise UnreadableError if `text` is recognized as another type of file, such as a Dockerfile."""
-    known = file_of_another_tool(text)
-    if known is not None:
-        what, hint = known
-        raise UnreadableError("not-a-definition", f"this is {what}, not a pipeline file", hint, at) from None
+def _source_of(text: str | bytes, bytes_max: int) -> str:
+    """Return the file's text. Raise UnreadableError if it is too large, is not text, or could not be read."""
+    source = _decoded(text, bytes_max)
+    # If a file of a commit could not be read, its text is replaced by the marker `UNREADABLE` and the reason.
+    if source.startswith(UNREADABLE):
+        raise UnreadableError("unreadable", shortened(source.removeprefix(UNREADABLE), 200), "", SourcePosition())
+    return source
 
 
-def _foreign(text: str, report: DocumentReport) -> Document | None:
+def _file_type_error(text: str, at: SourcePosition) -> UnreadableError | None:
+    """Return an error if `text` is recognized as another type of file, such as a Dockerfile."""
+    recognized = file_of_another_tool(text)
+    if recognized is None:
+        return None
+    file_type, hint = recognized
+    return UnreadableError("not-a-definition", f"this is {file_type}, not a pipeline file", hint, at)
+
+
+def _read_foreign(text: str, report: DocumentReport) -> Document | None:
     """Parse another tool's pipeline, and report the YAML features that Pistage rejects. Return None for other files."""
     try:
         nodes, faults = read_all_yaml(with_newlines(text.removeprefix("\ufeff")))
@@ -99,7 +104,7 @@ def _foreign(text: str, report: DocumentReport) -> Document | None:
     return Document(roots[0], others=tuple(roots[1:]))
 
 
-def _text_in(text: str | bytes, bytes_max: int) -> str:
+def _decoded(text: str | bytes, bytes_max: int) -> str:
     size = len(text) if isinstance(text, bytes) else len(text.encode("utf-8", "surrogatepass"))
     if size > bytes_max:
         raise UnreadableError(
@@ -117,7 +122,7 @@ def _text_in(text: str | bytes, bytes_max: int) -> str:
         raise UnreadableError("bad-encoding", f"the file {error.message}", error.hint, at) from None
 
 
-def _root(node: Node | None) -> MapNode:
+def _root_mapping(node: Node | None) -> MapNode:
     if isinstance(node, MapNode) and node.entries:
         return node
     if node is None or isinstance(node, MapNode) or (isinstance(node, ScalarNode) and not node.text):

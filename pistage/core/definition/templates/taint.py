@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from pistage.core.definition.document.shell_contexts import SYNTAX_IN_FRONT, ShellReader
+from pistage.core.definition.document.shell_contexts import SYNTAX_IN_FRONT, QuotingContext, ShellReader
 from pistage.core.definition.templates.git_values import names_printed_by
 from pistage.core.definition.templates.scope import Scope, ScopedParameter, TaintedText, ValueSupplier
 from pistage.core.definition.templates.template import Segment, printed_in, rendered_parts
@@ -44,8 +44,8 @@ def mark_tainted(name: str, entry: ScopedParameter, giver: ValueSupplier) -> Sco
     # `SYNTAX_IN_FRONT` matches the characters that are special in a command name, such as spaces. If no tainted string
     # has any, the script injection check is skipped.
     has_syntax = bool(SYNTAX_IN_FRONT.search(text))
-    own = TaintedText(name=name, giver=giver, text=text, has_syntax=has_syntax)
-    return replace(entry, foreign=(*entry.foreign, own))
+    tainted = TaintedText(name=name, giver=giver, text=text, has_syntax=has_syntax)
+    return replace(entry, foreign=(*entry.foreign, tainted))
 
 
 def unquoted_inputs_in(segments: Sequence[Segment], scope: Scope) -> Iterator[TaintedText]:
@@ -59,7 +59,9 @@ def unquoted_inputs_in(segments: Sequence[Segment], scope: Scope) -> Iterator[Ta
             if name in scope.open_names:
                 yield TaintedText(name=name, giver=ValueSupplier.STRANGER, text="")  # the value is not known
             elif name in scope.entries:
-                yield from (one for one in scope.entries[name].foreign if one.giver is ValueSupplier.STRANGER)
+                yield from (
+                    tainted for tainted in scope.entries[name].foreign if tainted.giver is ValueSupplier.STRANGER
+                )
 
 
 def render_with_taint(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, list[TaintedText]]:
@@ -69,23 +71,31 @@ def render_with_taint(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> 
     Raise TemplateError if the result is too large.
     """
     pieces = []
-    found = []
-    at = 0
+    located: list[TaintedText] = []
+    offset = 0
     for expression, piece in _parts_of(segments, scope, fuel):
-        unquoted_names = names_printed_by(expression, but_quoted=True) if expression else ()
-        for name in names_printed_by(expression) if expression else ():
-            entry = scope.entries.get(name, ScopedParameter(value="", origin=""))  # an unknown name has no taint
-            fuel.burn(_PLACE_FUEL_BYTES * len(entry.foreign))
-            for one in entry.foreign:
-                if one.printed is not None and piece == entry.value:
-                    # The parameter is inserted unchanged, so the string's known offset in it only shifts.
-                    found.append(replace(one, at=at + one.at))
-                else:
-                    # The string could be anywhere in this piece, so all of the piece counts as tainted.
-                    found.append(replace(one, at=at, printed=piece, is_quoted=name not in unquoted_names))
+        if expression:
+            located += _tainted_in_piece(expression, piece, offset, scope, fuel)
         pieces.append(piece)
-        at += len(piece)
-    return "".join(pieces), list(dict.fromkeys(found))
+        offset += len(piece)
+    return "".join(pieces), list(dict.fromkeys(located))
+
+
+def _tainted_in_piece(
+    expression: Expression, piece: str, offset: int, scope: Scope, fuel: Fuel
+) -> Iterator[TaintedText]:
+    """Locate the untrusted strings in `piece`, the text that `expression` has produced at `offset` of the result."""
+    unquoted_names = names_printed_by(expression, but_quoted=True)
+    for name in names_printed_by(expression):
+        parameter = scope.entries.get(name, ScopedParameter(value="", origin=""))  # an unknown name has no taint
+        fuel.burn(_PLACE_FUEL_BYTES * len(parameter.foreign))
+        for tainted in parameter.foreign:
+            if tainted.printed is not None and piece == parameter.value:
+                # The parameter is inserted unchanged, so the string's known offset in it only shifts.
+                yield replace(tainted, at=offset + tainted.at)
+            else:
+                # The string could be anywhere in this piece, so all of the piece counts as tainted.
+                yield replace(tainted, at=offset, printed=piece, is_quoted=name not in unquoted_names)
 
 
 def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator[tuple[Expression | None, str]]:
@@ -101,7 +111,7 @@ def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator
         except TemplateError as error:
             if error.code == "template-too-large":
                 raise
-            yield from ((one, "x") for one in printed_in([segment]))
+            yield from ((expression, "x") for expression in printed_in([segment]))
 
 
 def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedText]:
@@ -112,14 +122,14 @@ def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedT
     """
     # In "ghcr.io/shop/app:1", the publisher is everything before the last slash. Without a slash, it is empty.
     publisher, _, _ = image.rpartition("/")
-    for one in texts:
-        if not one.text or not one.printed or one.is_restricted:
+    for tainted in texts:
+        if not tainted.text or not tainted.printed or tainted.is_restricted:
             continue
         # If a filter has changed the string so that it is not found, assume that it starts where `printed` starts.
-        offset_in_printed = max(one.printed.find(one.text), 0)
-        start = one.at + offset_in_printed
+        offset_in_printed = max(tainted.printed.find(tainted.text), 0)
+        start = tainted.at + offset_in_printed
         if start <= len(publisher):  # at `len(publisher)`, the string supplies the last slash, or starts the name
-            yield one
+            yield tainted
 
 
 def code_in(script: str, texts: Sequence[TaintedText]) -> Iterator[tuple[TaintedText, str]]:
@@ -127,24 +137,27 @@ def code_in(script: str, texts: Sequence[TaintedText]) -> Iterator[tuple[Tainted
     with a metacharacter that causes this.
     """
     reader = ShellReader(script)
-    for one in sorted(texts, key=lambda one: one.at):
-        printed = one.printed or ""
-        # `place` describes the shell's quoting at this position. `place.syntax` matches the characters that are special
-        # there, and `place.unquoted` matches those that are special once the enclosing quotes are closed.
-        # `place.trusts_quoting` says whether the quotes that the filter `q` adds are effective there.
-        place = reader.place_at(one.at, len(printed))
-        if one.is_quoted and place.trusts_quoting:  # the filter `q` has made the string safe
-            continue
-        if not place.syntax.search(printed):
-            continue
-        # If a filter or JSON encoding changed the value, it may have added quotes that close the script's own. Then
-        # treat every metacharacter as code.
-        syntax = place.syntax if one.text == printed else place.unquoted
-        # A metacharacter counts only if it was supplied (in `text`) and has survived the filters (in `printed`).
-        for character in dict.fromkeys(syntax.findall(one.text)):
-            if character in printed:
-                yield one, character
-                break
+    for tainted in sorted(texts, key=lambda text: text.at):
+        quoting = reader.place_at(tainted.at, len(tainted.printed or ""))
+        character = _active_metacharacter(tainted, quoting)
+        if character is not None:
+            yield tainted, character
+
+
+def _active_metacharacter(tainted: TaintedText, quoting: QuotingContext) -> str | None:
+    """Return the first character of an untrusted string that is shell syntax under `quoting`, or None."""
+    printed = tainted.printed or ""
+    if tainted.is_quoted and quoting.trusts_quoting:  # the quotes that the filter `q` has added are effective here
+        return None
+    if not quoting.syntax.search(printed):
+        return None
+    # If a filter or JSON encoding changed the value, it may have added quotes that close the script's own. Then every
+    # character counts that is special outside of those quotes.
+    is_unchanged = tainted.text == printed
+    metacharacters = quoting.syntax if is_unchanged else quoting.unquoted
+    # A metacharacter counts only if it was supplied (in `text`) and has survived the filters (in `printed`).
+    supplied: dict[str, None] = dict.fromkeys(metacharacters.findall(tainted.text))
+    return next((character for character in supplied if character in printed), None)
 
 
 def texts_in(value: Value) -> Iterator[str]:

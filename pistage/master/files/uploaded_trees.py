@@ -83,7 +83,7 @@ class UploadedTrees:
         self._reader = reader
         self._receipts = receipts
         self._bytes_max = bytes_max
-        self._is_short = is_short
+        self._is_disk_full = is_short
         # The sweeper leaves an unused file alone for `grace_s`. A receipt must expire within that time. Time is
         # therefore divided into periods of half that length, and a receipt is valid in its own period and the next.
         self._period_ms = max(1, int(grace_s * 1000 / 2))
@@ -114,10 +114,10 @@ class UploadedTrees:
 
     async def missing(self, project: str, user: str, blocks: Sequence[FileBlock]) -> list[FileBlock]:
         """Return the blocks that a user must upload. The others are retained for `upload_grace`."""
-        uploader = await self._uploader(project, user)
-        own = await self._own(uploader, blocks)
-        lost = set(await self._blocks.missing([block.digest for block in own]))
-        return [block for block in dict.fromkeys(blocks) if block not in own or block.digest in lost]
+        uploader = await self._load_uploader(project, user)
+        sent = await self._blocks_sent_by(uploader, blocks)
+        deleted_digests = set(await self._blocks.missing([block.digest for block in sent]))
+        return [block for block in dict.fromkeys(blocks) if block not in sent or block.digest in deleted_digests]
 
     async def put(self, project: str, user: str, digest: bytes, data: bytes) -> None:
         """Store a block, plain or compressed, with its receipt.
@@ -129,13 +129,13 @@ class UploadedTrees:
         if not plain:
             raise PistageError(Code.INVALID, "the block is empty, or was damaged in transit", hint="send it again")
         block = FileBlock(digest, len(plain))
-        uploader = await self._uploader(project, user)
-        await self._count(project, uploader, block, len(data))
+        uploader = await self._load_uploader(project, user)
+        await self._count_as_unsubmitted(project, uploader, block, len(data))
         holder, _previous_holder = self._holders(uploader)
         if await self._blocks.run(_is_root, plain):
-            await self._receipts.issue(holder, _subject(FileBlock(digest, _ANY_LENGTH)))
+            await self._receipts.issue(holder, _receipt_key(FileBlock(digest, _ANY_LENGTH)))
         # The writes overlap, so that the response takes about as long if somebody else has stored the block.
-        writes = (self._blocks.put(digest, data), self._receipts.issue(holder, _subject(block)))
+        writes = (self._blocks.put(digest, data), self._receipts.issue(holder, _receipt_key(block)))
         for error in await asyncio.gather(*writes, return_exceptions=True):
             if error is not None:
                 raise error
@@ -146,40 +146,40 @@ class UploadedTrees:
         Raises PistageError `conflict`, with the detail `is_incomplete`, if a block is gone or is not the user's. The
         error does not reveal which. Raises `too_large` or `storage` past a limit, and `invalid` for a malformed tree.
         """
-        uploader = await self._uploader(project, user)
-        root = await self._own_root(uploader, bundle)
+        uploader = await self._load_uploader(project, user)
+        root = await self._load_root_sent_by(uploader, bundle)
         size = sum(block.length for block in (*root.contents, *root.entries))
         limit = await self.limit(project)
         if size > limit.bytes_max:
             message = f"the working tree has {size_text(size)}, but {limit.reason}"
             raise PistageError(Code.TOO_LARGE, message, hint=f"ignore large files in .gitignore, or {limit.hint}")
         blocks = {*root.contents, *root.entries}
-        if await self._own(uploader, blocks) != blocks:
-            raise _incomplete()
+        if await self._blocks_sent_by(uploader, blocks) != blocks:
+            raise _incomplete_error()
         if await self._blocks.missing([bytes.fromhex(bundle), *(block.digest for block in blocks)]):
-            raise _incomplete()
-        await self._refuse_unless_tree(root)
+            raise _incomplete_error()
+        await self._refuse_unless_well_formed(root)
         return root.files, size
 
-    async def _own_root(self, uploader: _Uploader, bundle: str) -> BundleRoot:
+    async def _load_root_sent_by(self, uploader: _Uploader, bundle: str) -> BundleRoot:
         try:
             block = FileBlock(bytes.fromhex(bundle), _ANY_LENGTH)
         except ValueError:
-            raise _incomplete() from None
-        if bundle not in uploader.trees and not await self._own(uploader, [block]):
-            raise _incomplete()
+            raise _incomplete_error() from None
+        if bundle not in uploader.trees and not await self._blocks_sent_by(uploader, [block]):
+            raise _incomplete_error()
         try:
             return await self._reader.root(bundle)
         except PistageError as error:
-            raise _incomplete() if error.code is Code.NOT_FOUND else error from None
+            raise _incomplete_error() if error.code is Code.NOT_FOUND else error from None
 
-    async def _refuse_unless_tree(self, root: BundleRoot) -> None:
+    async def _refuse_unless_well_formed(self, root: BundleRoot) -> None:
         if sum(block.length for block in root.entries) > _INDEX_BYTES_MAX:
             raise PistageError(Code.TOO_LARGE, "the working tree has too many files", hint="ignore some in .gitignore")
         pages = [await self._blocks.get(block.digest) for block in root.entries]
         await self._blocks.run(_check_index, root, pages)
 
-    async def _uploader(self, project: str, user: str) -> _Uploader:
+    async def _load_uploader(self, project: str, user: str) -> _Uploader:
         async with self._replica.reader.snapshot() as snapshot:
             # The time at which the user was added tells the user apart from a removed one with the same name.
             since = await tree_queries.added_at(snapshot, user)
@@ -188,28 +188,30 @@ class UploadedTrees:
 
     def _holders(self, uploader: _Uploader) -> list[str]:
         """Return the two names under which the uploader has valid receipts: for this period, and the previous one."""
-        period = self._replica.now_ms() // self._period_ms
-        return [f"user {uploader.name} {one} " for one in (period, period - 1)]
+        current_period = self._replica.now_ms() // self._period_ms
+        return [f"user {uploader.name} {period} " for period in (current_period, current_period - 1)]
 
-    async def _own(self, uploader: _Uploader, blocks: Collection[FileBlock]) -> set[FileBlock]:
-        """Return those of the blocks that the uploader is known to have sent."""
-        own = (await self._submitted(uploader)).intersection(blocks)
+    async def _blocks_sent_by(self, uploader: _Uploader, blocks: Collection[FileBlock]) -> set[FileBlock]:
+        """Return those of the blocks that are in a recent tree of the uploader, or have a valid receipt."""
+        submitted = await self._release_submitted(uploader)
+        sent = submitted.intersection(blocks)
         for holder in self._holders(uploader):
-            unknown = {_subject(block): block for block in blocks if block not in own}
-            if unknown:
-                own.update(unknown[subject] for subject in await self._receipts.issued(holder, unknown))
-        return own
+            unproven = {_receipt_key(block): block for block in blocks if block not in sent}
+            if unproven:
+                receipts = await self._receipts.issued(holder, unproven)
+                sent.update(unproven[key] for key in receipts)
+        return sent
 
-    async def _submitted(self, uploader: _Uploader) -> set[FileBlock]:
-        """Return the blocks of the uploader's recent trees, and stop counting them as unsubmitted."""
+    async def _release_submitted(self, uploader: _Uploader) -> set[FileBlock]:
+        """Stop counting the blocks of the uploader's recent trees as unsubmitted, and return those blocks."""
         blocks: set[FileBlock] = set()
         for bundle in uploader.trees:
             with suppress(PistageError):  # the user sends the blocks of a lost tree again
-                blocks |= await self._blocks_in(bundle)
+                blocks |= await self._load_blocks_of_tree(bundle)
         self._unsubmitted.release(uploader.name, blocks)
         return blocks
 
-    async def _blocks_in(self, bundle: str) -> frozenset[FileBlock]:
+    async def _load_blocks_of_tree(self, bundle: str) -> frozenset[FileBlock]:
         blocks = self._blocks_by_tree.get(bundle)
         if blocks is None:
             packed = await self._blocks.get(bytes.fromhex(bundle))
@@ -218,7 +220,7 @@ class UploadedTrees:
             self._blocks_by_tree.keep(bundle, blocks, len(blocks) * _CACHED_BLOCK_BYTES)
         return blocks
 
-    async def _count(self, project: str, uploader: _Uploader, block: FileBlock, size: int) -> None:
+    async def _count_as_unsubmitted(self, project: str, uploader: _Uploader, block: FileBlock, size: int) -> None:
         """Count a block as unsubmitted. Raise PistageError `too_large` if the uploader has too many."""
         async with self._replica.reader.single() as snapshot:
             quota = (await project_queries.settings_of(snapshot, [project]))[project].quota.stored_bytes
@@ -226,11 +228,11 @@ class UploadedTrees:
         try:
             self._unsubmitted.add(uploader.name, block, size, bytes_max=bytes_max)
         except PistageError:
-            await self._submitted(uploader)  # releases the blocks that runs have come to refer to
+            await self._release_submitted(uploader)  # releases the blocks that runs have come to refer to
             self._unsubmitted.add(uploader.name, block, size, bytes_max=bytes_max)
 
     def _refuse_unless_space(self) -> None:
-        if self._is_short():
+        if self._is_disk_full():
             hint = "free some space there, or lower disk_free_min"
             raise PistageError(Code.STORAGE, "the master's disk is too full for working trees", hint=hint)
 
@@ -239,15 +241,16 @@ def _check_index(root: BundleRoot, pages: Sequence[bytes]) -> None:
     """Raise PistageError unless `pages`, the blocks of a tree's file index, are well formed and agree with the root."""
     entries = unpack_entries(pages)
     check_layout(entries)
-    sizes = {root.size, sum(entry.size for entry in entries), sum(block.length for block in root.contents)}
-    do_sizes_differ = len(sizes) > 1
-    if do_sizes_differ or not 0 <= root.files <= len(entries):
+    files_size = sum(entry.size for entry in entries)
+    contents_size = sum(block.length for block in root.contents)
+    do_sizes_agree = root.size == files_size == contents_size
+    if not do_sizes_agree or not 0 <= root.files <= len(entries):
         raise damaged_tree("its root does not match its files")
     if root.top or root.outer_links:  # an artifact's base directory, and its links that point outside it
         raise damaged_tree("it has the root of an artifact")
 
 
-def _subject(block: FileBlock) -> bytes:
+def _receipt_key(block: FileBlock) -> bytes:
     """Return the bytes that identify a block in a receipt."""
     return block.digest + block.length.to_bytes(4)
 
@@ -260,7 +263,7 @@ def _is_root(plain: bytes) -> bool:
     return True
 
 
-def _incomplete() -> PistageError:
+def _incomplete_error() -> PistageError:
     return PistageError(
         Code.CONFLICT,
         "you have not uploaded all blocks of this working tree, or they have expired",

@@ -1,8 +1,12 @@
 """Delivers notifications from the leader: sends one to each channel when a run finishes, and retries on failure.
 
-Identifiers call a notification a "notice", and a notification channel a "receiver" or a "target". `told` is the content
-of a notification. A `Key` identifies a notification: `(run_id, 1)` is the notification at position 1 of that run. For a
-notification about a schedule, the id is the schedule's.
+The replicated state says which notifications are pending, and when each is due. The leader mirrors that in one queue
+per channel. It takes a due notification from its queue, sends it, and records the result with the command `RecordTry`.
+Applying that command makes the leader reload the notification, which returns to its queue if it is to be retried.
+
+Other modules call a notification a "notice", its content `told`, and a channel a "receiver" or a "target". A `Key`
+identifies a notification: `(run_id, 1)` is the one at position 1 of that run. For a notification about a schedule, the
+id is the schedule's.
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ class RequestSender(Protocol):
         """Send a POST request and return the result. Network failures are returned too, not raised."""
 
 
-class _Target(Mutable, kw_only=False):
+class _ChannelQueue(Mutable, kw_only=False):
     """The pending notifications of one channel. `due` is a heap ordered by due time."""
 
     project: str
@@ -76,39 +80,39 @@ class Notifier:
         self._replica = replica
         self._sender = sender
         self._rng = rng or random.Random()
-        self._reveal = reveal  # decrypts a channel's credentials
+        self._decrypt = reveal  # decrypts a channel's credentials
         self._url_of_page = url_of_page
-        self._is_lone = is_lone  # whether a project is the only one, and may use all concurrent deliveries
-        self._targets: dict[str, _Target] = {}
+        self._is_only_project = is_lone  # whether a project is the only one, and may use all concurrent deliveries
+        self._channels: dict[str, _ChannelQueue] = {}
         self._due_at: dict[Key, int] = {}  # the current due times; a heap entry that differs is outdated
         self._in_flight: dict[Key, str] = {}  # project by notification
-        self._changed: set[Key] = set()
-        self._has_new = asyncio.Event()
+        self._keys_to_reload: set[Key] = set()
+        self._wake_up = asyncio.Event()
         self._is_idle = asyncio.Event()  # set while no notification is due
-        self._tests = asyncio.Semaphore(limits.NOTICES_TO_ONE_AT_ONCE)
+        self._test_slots = asyncio.Semaphore(limits.NOTICES_TO_ONE_AT_ONCE)
         self._is_serving = False
         replica.on_applied(self._on_applied)
 
     def _on_applied(self, outcome: Outcome) -> None:
         if self._is_serving and outcome.deliveries:
-            self._changed.update(outcome.deliveries)
+            self._keys_to_reload.update(outcome.deliveries)
             self._is_idle.clear()
-            self._has_new.set()
+            self._wake_up.set()
 
     async def serve(self) -> None:
         """Deliver the notifications that are due, until cancelled."""
-        for known in (self._targets, self._due_at, self._in_flight, self._changed):
-            known.clear()
+        for collection in (self._channels, self._due_at, self._in_flight, self._keys_to_reload):
+            collection.clear()
         self._is_serving = True
         try:
             async with self._replica.reader.snapshot() as snapshot:
-                self._add(await notice_queries.waiting(snapshot))
+                self._enqueue(await notice_queries.waiting(snapshot))
             async with asyncio.TaskGroup() as tasks:
                 while True:
-                    self._has_new.clear()
+                    self._wake_up.clear()
                     await self._reload_changed()
                     next_at = self._start_due(tasks)
-                    if not self._in_flight and not self._changed:
+                    if not self._in_flight and not self._keys_to_reload:
                         self._is_idle.set()
                     await self._wait(next_at)
         finally:
@@ -121,29 +125,29 @@ class Notifier:
 
     async def _wait(self, next_at: int | None) -> None:
         if next_at is None:
-            await self._has_new.wait()
+            await self._wake_up.wait()
             return
         left_s = (next_at - self._replica.now_ms()) / 1000
-        await wait_at_most(self._has_new, min(_CHECK_EVERY_S, max(0.0, left_s)))
+        await wait_at_most(self._wake_up, min(_CHECK_EVERY_S, max(0.0, left_s)))
 
     # --- pending notifications ---
 
     async def _reload_changed(self) -> None:
-        changed = self._changed - self._in_flight.keys()  # those in flight are reloaded afterwards
+        changed = self._keys_to_reload - self._in_flight.keys()  # those in flight are reloaded afterwards
         if not changed:
             return
-        self._changed -= changed
+        self._keys_to_reload -= changed
         async with self._replica.reader.single() as snapshot:
             waiting = await notice_queries.waiting_among(snapshot, changed)
         for key in changed:
             self._due_at.pop(key, None)
-        self._add(waiting)
+        self._enqueue(waiting)
 
-    def _add(self, waiting: list[notice_queries.WaitingNotice]) -> None:
-        for one in waiting:
-            self._due_at[one.key] = one.due_at
-            target = self._targets.setdefault(one.target, _Target(one.project))
-            heapq.heappush(target.due, (one.due_at, one.key))
+    def _enqueue(self, waiting: list[notice_queries.WaitingNotice]) -> None:
+        for notice in waiting:
+            self._due_at[notice.key] = notice.due_at
+            channel = self._channels.setdefault(notice.target, _ChannelQueue(notice.project))
+            heapq.heappush(channel.due, (notice.due_at, notice.key))
 
     # --- delivery ----------------------------------------------------------------------------------------------
 
@@ -153,21 +157,21 @@ class Notifier:
         Returns the send time of the next notification in milliseconds UTC, or None if no other can be scheduled yet.
         """
         while True:
-            found = self._next()
+            found = self._find_next()
             if found is None:
                 return None
             due_at, name = found
             if due_at > self._replica.now_ms():
                 return due_at
-            target = self._targets[name]
-            _, key = heapq.heappop(target.due)
+            channel = self._channels[name]
+            _, key = heapq.heappop(channel.due)
             del self._due_at[key]
-            target.in_flight += 1
-            self._in_flight[key] = target.project
+            channel.in_flight += 1
+            self._in_flight[key] = channel.project
             self._is_idle.clear()
             tasks.create_task(self._deliver(key, name))
 
-    def _next(self) -> tuple[int, str] | None:
+    def _find_next(self) -> tuple[int, str] | None:
         """Find the notification to send next, and return its scheduled send time and its channel.
 
         Channels that have reached a limit on concurrent deliveries are passed over. Returns None if no notification is
@@ -175,48 +179,49 @@ class Notifier:
         """
         if len(self._in_flight) >= limits.NOTICES_AT_ONCE:
             return None
-        best: tuple[int, str] | None = None
-        for name, target in list(self._targets.items()):
-            self._drop_outdated(target)
-            if not target.due:
-                if not target.in_flight:
-                    del self._targets[name]
-            elif target.in_flight < limits.NOTICES_TO_ONE_AT_ONCE and self._has_share(target.project):
-                due_at, _ = target.due[0]
-                if best is None or (due_at, name) < best:
-                    best = (due_at, name)
-        return best
+        candidates: list[tuple[int, str]] = []
+        for name, channel in list(self._channels.items()):
+            self._drop_outdated(channel)
+            if not channel.due:
+                if not channel.in_flight:
+                    del self._channels[name]
+            elif channel.in_flight < limits.NOTICES_TO_ONE_AT_ONCE and self._has_share(channel.project):
+                due_at, _ = channel.due[0]
+                candidates.append((due_at, name))
+        return min(candidates, default=None)
 
-    def _drop_outdated(self, target: _Target) -> None:
+    def _drop_outdated(self, channel: _ChannelQueue) -> None:
         """Remove outdated entries from the top of a channel's heap.
 
         An entry is outdated if its notification is no longer pending, or has been given another due time.
         """
-        while target.due:
-            due_at, key = target.due[0]
+        while channel.due:
+            due_at, key = channel.due[0]
             if self._due_at.get(key) == due_at:
                 return
-            heapq.heappop(target.due)
+            heapq.heappop(channel.due)
 
     def _has_share(self, project: str) -> bool:
         """Return whether a project uses less than its fair share of the concurrent deliveries."""
-        own = list(self._in_flight.values()).count(project)
-        return own < share_of(
-            limits.NOTICES_AT_ONCE, of_others=len(self._in_flight) - own, is_lone=self._is_lone(project)
+        project_count = list(self._in_flight.values()).count(project)
+        return project_count < share_of(
+            limits.NOTICES_AT_ONCE,
+            of_others=len(self._in_flight) - project_count,
+            is_lone=self._is_only_project(project),
         )
 
-    async def _deliver(self, key: Key, target: str) -> None:
+    async def _deliver(self, key: Key, channel_name: str) -> None:
         try:
             async with self._replica.reader.snapshot() as snapshot:
                 notice = await notice_queries.notice(snapshot, key)
             if notice is not None:
-                await self._record(await self._try(notice))
+                await self._record_attempt(await self._attempt_delivery(notice))
         finally:
             self._in_flight.pop(key, None)
-            self._targets[target].in_flight -= 1
-            self._has_new.set()
+            self._channels[channel_name].in_flight -= 1
+            self._wake_up.set()
 
-    async def _try(self, notice: Notice) -> RecordTry:
+    async def _attempt_delivery(self, notice: Notice) -> RecordTry:
         """Send a notification once, and return the command that records the result and the time of any retry."""
         run_id, position = notice.key
         number = notice.tries + 1
@@ -263,16 +268,16 @@ class Notifier:
             log.error("run=%s notice=%d could not be sent: %s at\n%s", *notice.key, type(bug).__name__, where)
             return _INTERNAL_ERROR
 
-    async def _send(self, receiver: Receiver, told: NoticeContent, delivery: str) -> PostResult:
-        receiver = await self._reveal(receiver) if self._reveal is not None else receiver
-        page_url = self._url_of_page(str(told.run["project"]), _page_of(told))
-        told = replace(told, run={**told.run, "url": page_url})
+    async def _send(self, receiver: Receiver, content: NoticeContent, delivery: str) -> PostResult:
+        receiver = await self._decrypt(receiver) if self._decrypt is not None else receiver
+        page_url = self._url_of_page(str(content.run["project"]), _page_of(content))
+        content = replace(content, run={**content.run, "url": page_url})
         # Render in a thread, because a template may take a tenth of a second.
-        body = await asyncio.to_thread(body_of, told, receiver.body, receiver.format)
-        headers = headers_of(receiver, told, body, delivery=delivery, at_s=wire.now_ms() // 1000, agent=_USER_AGENT)
+        body = await asyncio.to_thread(body_of, content, receiver.body, receiver.format)
+        headers = headers_of(receiver, content, body, delivery=delivery, at_s=wire.now_ms() // 1000, agent=_USER_AGENT)
         return await self._sender.post(receiver.url, body, headers)
 
-    async def _record(self, command: RecordTry) -> None:
+    async def _record_attempt(self, command: RecordTry) -> None:
         """Record a delivery attempt, retrying until that succeeds.
 
         Meanwhile, the notification counts as in flight and is not sent again.
@@ -296,18 +301,18 @@ class Notifier:
         Raises PistageError `invalid` if the notification's body cannot be rendered, or `unavailable` while too many
         other tests are running.
         """
-        if self._tests.locked():
+        if self._test_slots.locked():
             raise PistageError(Code.UNAVAILABLE, "other channels are being tested", hint="try again in a few seconds")
         try:
-            async with self._tests, asyncio.timeout(_TEST_S):
+            async with self._test_slots, asyncio.timeout(_TEST_S):
                 return await self._send(receiver, told, delivery)
         except TimeoutError:
             return PostResult(verdict=NoticeState.WAITING, reason=f"no answer within {_TEST_S:g} s")
 
 
-def _page_of(told: NoticeContent) -> str:
+def _page_of(content: NoticeContent) -> str:
     """Return the path of the console page that a notification links to."""
-    if told.schedule is None:
-        return "/runs" if told.event == TEST else f"/runs/{told.run['id']}"
-    path = f"/schedules/{quote(str(told.schedule['name']), safe='')}"
+    if content.schedule is None:
+        return "/runs" if content.event == TEST else f"/runs/{content.run['id']}"
+    path = f"/schedules/{quote(str(content.schedule['name']), safe='')}"
     return path if len(path) <= _PATH_CHARS_MAX else "/schedules"

@@ -1,4 +1,9 @@
-"""API routes for single sign-on (SSO) with OIDC: the redirect to the identity provider, and its callback."""
+"""API routes for single sign-on (SSO) with OIDC.
+
+`begin` redirects the browser to the identity provider, which returns it to `finish`. That exchange, a "flow", has one
+of two purposes. A login creates or updates the user, and starts a session. A link logs nobody in: a user who is already
+logged in proves that the account at the provider is theirs.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +74,7 @@ class SsoHandlers(Mutable, kw_only=False):
         return flows.SsoFlows(key, self.clock.now_ms)
 
     @property
-    def _logout(self) -> LogoutCookies:
+    def _logout_cookies(self) -> LogoutCookies:
         return LogoutCookies(self.settings.public_url, self.logins.cookie)
 
     async def refuse_unless_ready(self) -> None:
@@ -112,7 +117,7 @@ class SsoHandlers(Mutable, kw_only=False):
         flow = self._flows.begin(secret, page, is_link=is_link)
         provider = await self._provider()
         # After a logout, force the provider to ask again, instead of silently reusing the browser's session there.
-        response = _redirect(await provider.login_url(flow, is_forced=self._logout.has_logged_out(request)))
+        response = _redirect(await provider.login_url(flow, is_forced=self._logout_cookies.has_logged_out(request)))
         public = URL(self.settings.public_url + "/api/v1/sso/")
         response.set_cookie(
             _COOKIE,
@@ -148,7 +153,9 @@ class SsoHandlers(Mutable, kw_only=False):
             user = await self.stored_sso.with_confirmed_groups(provider, user)
         name = await self._admit(request, provider, user)
         response = _redirect(self.settings.public_url + flow.page)
-        self._logout.note_login(response, user.id_token)  # first, because older masters forward only the last cookie
+        self._logout_cookies.note_login(
+            response, user.id_token
+        )  # first, because older masters forward only the last cookie
         await self.logins.log_in(request, response, name)
         return response
 
@@ -189,37 +196,49 @@ class SsoHandlers(Mutable, kw_only=False):
 
         Raises PistageError `forbidden` if the user then has no role in the cluster.
         """
-        settings = provider.settings
-        async with self.replica.reader.snapshot() as snapshot:
-            subject, name = await load_account(snapshot, settings, user.subject)
-            is_new = not name
-            # An existing user may have linked this account to themselves without allowing it to log them in.
-            if is_new and (owner := await sso_queries.self_linked_by(snapshot, settings.issuer, user.subject)):
-                raise login_not_chosen(owner)
-            free_names = [one for one in roles.names_for(user) if not await sso_queries.is_taken(snapshot, one)]
-        await self.directory.until_current()
-        request[CLAIMED_USER] = name  # for the audit log
-        command = roles.sync_command(settings, user, self.directory.projects, ignores_case=provider.is_git_provider)
-        # The command's `name` is used only to create a user. An existing user keeps their name.
-        command = replace(command, subject=subject, name=free_names[0] if free_names else name)
-        if self.replica.command_version < versions.LINKED_ACCOUNTS_SINCE:  # some master is too old for `logins`
-            command = replace(command, logins=())
+        name, command = await self._prepare_sync(request, provider, user)
         if user.why_no_groups:
             self._refuse_if_groups_matter(provider, name, user)
         # Anyone may have an account at the provider, so a stranger's login must not write to the Raft log. Stored
         # groups are corrected even for a user without a role, because the user's repositories still rely on them.
         gets_role = bool(command.roles) or command.is_operator
         if gets_role or self._has_role(name) or self._has_groups(name):
-            if not command.name:
-                raise self._with_way_to_link(_no_name(user))
-            name = str((await self.replica.propose(command)).value["name"])
-            await self.directory.until_current()
-        if not self._has_role(name):
-            refusal = _no_role(user, command, name)
-            raise refusal if name else self._with_way_to_link(refusal)
+            name = await self._sync(command, user)
+        if self._has_role(name):
+            return name
+        refusal = _no_role_error(user, command, name)
+        is_known_user = bool(name)
+        raise refusal if is_known_user else self._with_linking_advice(refusal)
+
+    async def _prepare_sync(
+        self, request: web.Request, provider: IdentityProvider, user: ProviderUser
+    ) -> tuple[str, SyncSsoUser]:
+        """Return the user's stored name, or "" for a new user, and the command that would create or update the user."""
+        settings = provider.settings
+        async with self.replica.reader.snapshot() as snapshot:
+            subject, stored_name = await load_account(snapshot, settings, user.subject)
+            # An existing user may have linked this account to themselves without allowing it to log them in.
+            if not stored_name and (owner := await sso_queries.self_linked_by(snapshot, settings.issuer, user.subject)):
+                raise login_not_chosen(owner)
+            free_names = [name for name in roles.names_for(user) if not await sso_queries.is_taken(snapshot, name)]
+        await self.directory.until_current()
+        request[CLAIMED_USER] = stored_name  # for the audit log
+        command = roles.sync_command(settings, user, self.directory.projects, ignores_case=provider.is_git_provider)
+        name_if_new = free_names[0] if free_names else stored_name  # an existing user keeps their name
+        supports_logins = self.replica.command_version >= versions.LINKED_ACCOUNTS_SINCE
+        logins = command.logins if supports_logins else ()
+        return stored_name, replace(command, subject=subject, name=name_if_new, logins=logins)
+
+    async def _sync(self, command: SyncSsoUser, user: ProviderUser) -> str:
+        """Create or update the user, and return their name."""
+        if not command.name:
+            raise self._with_linking_advice(_no_name_error(user))
+        outcome = await self.replica.propose(command)
+        name = str(outcome.value["name"])
+        await self.directory.until_current()
         return name
 
-    def _with_way_to_link(self, refusal: PistageError) -> PistageError:
+    def _with_linking_advice(self, refusal: PistageError) -> PistageError:
         """Add advice on linking accounts to an error, if the cluster has users who log in with a password.
 
         The person whose login is refused may be one of those users.
@@ -276,13 +295,13 @@ async def load_account(snapshot: Snapshot, settings: SingleSignOn, sub: str) -> 
     """
     issuer = settings.issuer.removesuffix("/")
     subject = roles.subject_of(settings, sub)
-    for one in dict.fromkeys((subject, f"{issuer} {sub}", f"{issuer}/ {sub}")):
-        if name := await sso_queries.name_of(snapshot, one):
-            return one, name
+    for spelling in dict.fromkeys((subject, f"{issuer} {sub}", f"{issuer}/ {sub}")):
+        if name := await sso_queries.name_of(snapshot, spelling):
+            return spelling, name
     return subject, ""
 
 
-def _no_name(user: ProviderUser) -> PistageError:
+def _no_name_error(user: ProviderUser) -> PistageError:
     """Build the error for an SSO user who has no usable user name.
 
     A generated numeric name would not identify the person, so a cluster administrator must choose a name.
@@ -296,10 +315,10 @@ def _no_name(user: ProviderUser) -> PistageError:
     return PistageError(Code.FORBIDDEN, f"you are authenticated, but need a user name: {reason}", hint=hint)
 
 
-def _no_role(user: ProviderUser, command: SyncSsoUser, name: str) -> PistageError:
+def _no_role_error(user: ProviderUser, command: SyncSsoUser, name: str) -> PistageError:
     """Build the error for an SSO user who has no role. `name` is "" if the cluster does not know the user."""
-    add = f"pistage user add {command.name or 'NAME'} --sso {shlex.quote(user.subject)}"
-    by_hand = f"give the user {name} a role" if name else f"add you with `{add}` and give you a role"
+    add_command = f"pistage user add {command.name or 'NAME'} --sso {shlex.quote(user.subject)}"
+    manual_fix = f"give the user {name} a role" if name else f"add you with `{add_command}` and give you a role"
     if user.why_no_groups:
         groups = f"unknown, since {user.why_no_groups}"
     else:
@@ -307,7 +326,7 @@ def _no_role(user: ProviderUser, command: SyncSsoUser, name: str) -> PistageErro
     return PistageError(
         Code.FORBIDDEN,
         f"you are authenticated, but have no role in this cluster (your groups: {groups})",
-        hint=f"ask a cluster administrator which group has a role, or to {by_hand}",
+        hint=f"ask a cluster administrator which group has a role, or to {manual_fix}",
     )
 
 

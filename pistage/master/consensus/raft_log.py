@@ -12,7 +12,8 @@ is replaced.
 `PageChecksums` keeps a checksum of each database page in `raft.db-sums`, so all SQLite checkpoints go through it.
 
 Old entries may contain plaintext secrets that have since been redacted from the state. A *secure erase* overwrites such
-entries when they are removed, because SQLite may otherwise leave their bytes in the file.
+entries when they are removed, because SQLite may otherwise leave their bytes in the file. Releases up to 0.6.0 erased
+only free pages, so the first write to one of their logs erases all unused space once more.
 """
 
 from __future__ import annotations
@@ -61,6 +62,10 @@ CREATE TABLE IF NOT EXISTS entries (
   crc INTEGER NOT NULL -- of the previous entry's crc, and of all of this one
 );
 """
+# The table `zeros` exists only while a secure erase is unfinished. See `RaftLog._begin_secure_erase`.
+_CREATE_ZEROS = "CREATE TABLE IF NOT EXISTS zeros (filling BLOB NOT NULL)"
+# SQLite's `user_version` is 0 in the log of a release whose secure erase was incomplete, and 1 in all others.
+_SET_ERASES_COMPLETE = "PRAGMA user_version = 1"
 # A dummy for the progress number that `PageChecksums` takes with each checkpoint. It is unrelated to `raft.mark`.
 _NO_MARK = 0
 _PAGES_FILLED = 4_000  # pages to fill with zeros between checkpoints
@@ -109,9 +114,7 @@ class RaftLog:
         self._mark_fd = os.open(self._mark_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o640)
         # Entries up to this index may contain redacted secrets, and need a secure erase. `log_retention` sets it.
         self.forgotten_to = 0
-        # The table `zeros` exists only while a secure erase is unfinished. See `_begin_secure_erase`.
-        zeros_table = self._db.execute("SELECT 1 FROM sqlite_master WHERE name = 'zeros'").fetchone()
-        self._must_erase_free_pages = zeros_table is not None
+        self._must_erase_free_pages = _has_unfinished_erase(self._db)
         (self._secure_delete,) = self._db.execute("PRAGMA secure_delete").fetchone()  # the default of this SQLite build
         # An estimate of the bytes in SQLite's write-ahead log that no checkpoint has moved to the database file. It is
         # unknown at first, so it starts at the limit, and the first write makes a checkpoint.
@@ -126,6 +129,7 @@ class RaftLog:
         sums = PageChecksums(fresh)
         db = _opened(sums)
         db.executescript(_SCHEMA)
+        db.execute(_SET_ERASES_COMPLETE)
         founders = json.dumps(identity.founders, sort_keys=True)
         config = base.config.encode().decode()  # `Membership.encode` returns bytes, and the column holds text
         db.execute(
@@ -237,10 +241,12 @@ class RaftLog:
         (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
         try:
             db.execute("PRAGMA secure_delete = ON")  # otherwise a row's last page would retain old data after its end
+            db.execute(_CREATE_ZEROS)  # the log of an earlier release does not have it yet
             self._rewrite_entries()
             while free := db.execute("PRAGMA freelist_count").fetchone()[0]:
                 db.execute("INSERT INTO zeros VALUES (zeroblob(?))", (min(free, _PAGES_FILLED) * page_bytes,))
                 self._checkpoint()
+            db.execute(_SET_ERASES_COMPLETE)
             db.execute("DROP TABLE zeros")
             db.execute(f"PRAGMA secure_delete = {self._secure_delete}")
         except sqlite3.OperationalError as error:
@@ -277,7 +283,7 @@ class RaftLog:
         outstanding.
         """
         self._db.execute("PRAGMA secure_delete = ON")
-        self._db.execute("CREATE TABLE IF NOT EXISTS zeros (filling BLOB NOT NULL)")
+        self._db.execute(_CREATE_ZEROS)
         self._must_erase_free_pages = True
 
     def _write_mark(self) -> None:
@@ -358,6 +364,14 @@ def _opened(sums: PageChecksums) -> ChecksummedConnection:
     db.execute("PRAGMA wal_autocheckpoint = 0")
     db.execute("PRAGMA temp_store = MEMORY")  # a statement journal in the temporary directory would hold erased entries
     return db
+
+
+def _has_unfinished_erase(db: sqlite3.Connection) -> bool:
+    """Return whether a secure erase was interrupted, or may have been left incomplete by an earlier release."""
+    if db.execute("SELECT 1 FROM sqlite_master WHERE name = 'zeros'").fetchone() is not None:
+        return True
+    (user_version,) = db.execute("PRAGMA user_version").fetchone()
+    return bool(user_version == 0)
 
 
 def _rows_of(entries: Sequence[raft.Entry], previous_crc: int) -> tuple[list[tuple[int, int, str, bytes, int]], int]:

@@ -251,13 +251,9 @@ def test_erased_entries_are_overwritten_after_a_crash(
     store.close()
 
 
-@pytest.mark.parametrize(
-    "statement", ["INSERT INTO entries_copy", "DROP TABLE entries_copy", "INSERT INTO zeros", "DROP TABLE zeros"]
-)
-def test_full_disk_postpones_overwriting_without_failing_writes(
-    tmp_path: Path, with_traces: RaftLog, monkeypatch: pytest.MonkeyPatch, statement: str
-) -> None:
-    execute = with_traces._db.execute
+def fill_disk_at(statement: str, store: RaftLog, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the SQL statements that start with this text fail as they do on a full disk."""
+    execute = store._db.execute
 
     def on_a_full_disk(sql: str, *given: Any) -> sqlite3.Cursor:
         if sql.startswith(statement):
@@ -266,14 +262,84 @@ def test_full_disk_postpones_overwriting_without_failing_writes(
             raise error
         return execute(sql, *given)
 
+    monkeypatch.setattr(store._db, "execute", on_a_full_disk)
+
+
+STEPS_OF_AN_ERASE = ["INSERT INTO entries_copy", "DROP TABLE entries_copy", "PRAGMA user_version", "DROP TABLE zeros"]
+
+
+@pytest.mark.parametrize("statement", [*STEPS_OF_AN_ERASE, "INSERT INTO zeros"])
+def test_full_disk_postpones_overwriting_without_failing_writes(
+    tmp_path: Path, with_traces: RaftLog, monkeypatch: pytest.MonkeyPatch, statement: str
+) -> None:
     with_traces.forgotten_to = 30
     with monkeypatch.context() as patched:
-        patched.setattr(with_traces._db, "execute", on_a_full_disk)
+        fill_disk_at(statement, with_traces, patched)
         write(with_traces, [], base=base(30))
         write(with_traces, entries(31, 31))
     write(with_traces, entries(32, 32))
     assert files_with_it(tmp_path) == []
     with_traces.close()
+
+
+@pytest.fixture
+def erased_by_earlier_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a data directory whose log was erased as 0.6.0 did it, which left the secret in a page that is in use."""
+    store = a_log(tmp_path)
+    store._db.execute("PRAGMA secure_delete = OFF")
+    write(store, [raft.Entry(index=n, term=1, payload=SECRET * 40) for n in range(1, 31)])
+    write(store, entries(31, 430))
+    store.forgotten_to = 30
+    with monkeypatch.context() as patched:
+        patched.setattr(RaftLog, "_rewrite_entries", lambda _: None)
+        write(store, [], base=base(30))
+    store._db.execute("PRAGMA user_version = 0")
+    store.close()
+    assert files_with_it(tmp_path) == ["raft.db"]
+    return tmp_path
+
+
+def test_the_first_write_erases_what_an_earlier_release_left(erased_by_earlier_release: Path) -> None:
+    store = reopened(erased_by_earlier_release)
+    write(store, entries(431, 431))
+    assert files_with_it(erased_by_earlier_release) == []
+    store.close()
+    store = reopened(erased_by_earlier_release)
+    assert list(store.entries) == entries(31, 431)
+    store.close()
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("statement", ["CREATE TABLE IF NOT EXISTS zeros", *STEPS_OF_AN_ERASE])
+def test_full_disk_postpones_erasing_what_an_earlier_release_left(
+    erased_by_earlier_release: Path, monkeypatch: pytest.MonkeyPatch, statement: str, is_restarted: bool
+) -> None:
+    store = reopened(erased_by_earlier_release)
+    with monkeypatch.context() as patched:
+        fill_disk_at(statement, store, patched)
+        write(store, entries(431, 431))
+    if is_restarted:
+        store.close()
+        store = reopened(erased_by_earlier_release)
+    write(store, entries(432, 432))
+    assert files_with_it(erased_by_earlier_release) == []
+    store.close()
+    store = reopened(erased_by_earlier_release)
+    assert list(store.entries) == entries(31, 432)
+    store.close()
+
+
+def test_only_the_log_of_an_earlier_release_is_rewritten_and_only_once(
+    erased_by_earlier_release: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rewritten = []
+    monkeypatch.setattr(RaftLog, "_rewrite_entries", lambda store: rewritten.append(store._path.parent))
+    for directory in [erased_by_earlier_release, tmp_path_factory.mktemp("new")] * 2:
+        store = a_log(directory)
+        write(store, [])
+        write(store, [])
+        store.close()
+    assert rewritten == [erased_by_earlier_release]
 
 
 def test_a_changed_entry_of_the_raft_log_is_detected(tmp_path: Path) -> None:

@@ -44,9 +44,8 @@ _EXPIRE_AGAIN_MS = 1000
 _NO_AGENT = ""  # in place of an agent id; no agent has this id
 #: A task with one of these features leaves data on its agent, which later runs can use there.
 _FEATURES_WITH_LOCAL_DATA = frozenset((Feature.CHECKOUT, Feature.FILES, Feature.BUILD))
-_NO_GROUP_GATE = (
-    ConcurrencyGate()
-)  # no concurrency group holds the tasks back, but limits of their queue or project can
+# No concurrency group holds the tasks back, but limits of their queue or project can.
+_NO_GROUP_GATE = ConcurrencyGate()
 _STARTED_RUN_GATE = ConcurrencyGate(is_begun=True)  # the tasks' runs have started, so no limit on runs holds them back
 
 _GangId = tuple[str, str]  # the run's id and the gang's name

@@ -38,7 +38,7 @@ def next_digest(db: sqlite3.Connection, previous: bytes, entry: raft.Entry, outc
 
 
 def _has_text(outcome: Outcome) -> bool:
-    """Return whether an outcome has an error, or a string in item of its `_MESSAGE_FIELDS`."""
+    """Return whether an outcome has an error, or a string in one of its `_MESSAGE_FIELDS`."""
     message_fields = (item for key, item in outcome.value.items() if key in _MESSAGE_FIELDS)
     return outcome.error is not None or any(_without_wording(item) != item for item in message_fields)
 

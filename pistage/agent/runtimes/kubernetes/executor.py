@@ -8,7 +8,7 @@ is its container's name. The life of the pod is:
    the supervisor, such as to create a directory or to switch the user.
 3. `close` deletes the pod.
 
-The pod and each started command are pod_note in the agent's journal, so that a restarted agent continues with them.
+The pod and each started command are noted in the agent's journal, so that a restarted agent continues with them.
 """
 
 from __future__ import annotations

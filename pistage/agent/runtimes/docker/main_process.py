@@ -51,9 +51,8 @@ _END_DELAY_MAX_S = 10.0
 _OUTAGE_DETECTION_S = 0.25
 #: If an attached client still receives output this long after an apparent outage, the engine did not really stop.
 _OUTLIVED_S = 5.0
-_NOT_STARTED_CODES = frozenset(
-    {126, 127}
-)  # not conclusive: a shell also returns these codes if it cannot run a program
+#: Not conclusive: a shell also returns these codes if it cannot run a program.
+_NOT_STARTED_CODES = frozenset({126, 127})
 _KILLED_CODES = frozenset({137, 143, 255})  # exit codes of containers that were running when their engine died
 
 

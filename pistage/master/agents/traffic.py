@@ -173,9 +173,8 @@ class SessionTraffic:
                         # The agent reconnects and is registered with all its capabilities.
                         self._session.is_closing.set()
                     heard_at = wire.now_ms()
-                    answer = partial(
-                        self._answer_heartbeat, heard_at
-                    )  # `Heartbeats` calls it with the heartbeat's number
+                    # `Heartbeats` calls this with the heartbeat's number.
+                    answer = partial(self._answer_heartbeat, heard_at)
                     self._heartbeats.heard(self._session.agent_id, number, answer)
                 case wire.ImageIds() as ids:
                     self._session.take_answer(ids)

@@ -10,13 +10,6 @@ from pistage.errors import PistageError
 from pistage.master.logs.archive import archive_at
 
 
-def _files_in(directory: Path) -> list[Path]:
-    try:
-        return sorted(directory.iterdir())
-    except FileNotFoundError:  # the run was removed in the meantime
-        return []
-
-
 def compacted_files_in(directory: Path) -> list[Path]:
     return [path for path in _files_in(directory) if path.suffix == ".sealed"]
 

@@ -218,9 +218,8 @@ class CronTrigger:
             await self._plan_each([due for due in schedules if _needs_plan(due.occurrences)], now)
             await self._decide(schedules, now)
         except BaseException:
-            self._changed_ids.update(
-                entry.stored.id for entry in entries
-            )  # they were popped from the heap, so reload them
+            # These schedules were popped from the heap, so reload them.
+            self._changed_ids.update(entry.stored.id for entry in entries)
             raise
         return True
 

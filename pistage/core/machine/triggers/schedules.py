@@ -10,8 +10,8 @@ columns of `schedule` reject a decision that is repeated or out of date:
 For example, an hourly schedule that is processed up to 09:00 next gets a decision with `after` 09:00 and the scheduled
 time (`nominal`) 10:00. Applying it creates the run and moves `decided_until` to 10:00.
 
-A new or resumed schedule starts at `command.since`, a time on the leader's clock. Every change appends the schedule's
-id to `tx.schedules`, which tells the leader to read that schedule again.
+A new or resumed schedule starts at `command.since`, a time on the leader's clock. Appending a schedule's id to
+`tx.schedules` tells the leader to read that schedule again.
 """
 
 from __future__ import annotations

@@ -404,7 +404,7 @@ class _ArtifactScan:
 
 
 def _never_omit(file: BundleEntry, _sizes: Sequence[int]) -> BundleEntry:
-    """Keep a changing file in an artifact's final version. If it changes again, the upload fails."""
+    """Keep a changing file in an artifact's final version. If it changes in every try, the upload fails."""
     return file
 
 

@@ -310,9 +310,8 @@ class PlanningPass:
             parameter = ScopedParameter(template_value, GIVEN_TO_RUN, input_text=input_text)
             return mark_tainted(name, parameter, ValueSupplier.STRANGER)
         if self.names_secrets:
-            template_value = with_stored_secrets(
-                template_value, is_exposed=True
-            )  # the user who starts the run could read them
+            # These secrets are exposed: the user who starts the run could read them.
+            template_value = with_stored_secrets(template_value, is_exposed=True)
         parameter = ScopedParameter(template_value, GIVEN_TO_RUN)
         return parameter if self.library.is_of_repository else mark_tainted(name, parameter, ValueSupplier.STARTER)
 

@@ -153,9 +153,8 @@ class SsoHandlers(Mutable, kw_only=False):
             user = await self.stored_sso.with_confirmed_groups(provider, user)
         name = await self._admit(request, provider, user)
         response = _redirect(self.settings.public_url + flow.page)
-        self._logout_cookies.note_login(
-            response, user.id_token
-        )  # first, because older masters forward only the last cookie
+        # This comes before `log_in`, because older masters forward only the last cookie.
+        self._logout_cookies.note_login(response, user.id_token)
         await self.logins.log_in(request, response, name)
         return response
 

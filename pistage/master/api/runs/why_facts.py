@@ -58,10 +58,8 @@ async def load_run_facts(snapshot: Snapshot, head: Row) -> RunFacts:
                 retries[fields["attempt"]] = fields
             case "task_cancelling":
                 cancelled_tasks.setdefault(fields["task"], details | {"of": "task"})
-            case "run_cancelling":
-                cancelled_run = cancelled_run or (
-                    details | {"of": "run"}
-                )  # a second cancellation only ends the cleanup
+            case "run_cancelling":  # a second cancellation only ends the cleanup
+                cancelled_run = cancelled_run or (details | {"of": "run"})
     by_position = {task["position"]: task for task in tasks}
     return RunFacts(
         tasks=by_position,

@@ -183,10 +183,8 @@ def _requested_versions(step: ActionStep, language: str, files: tuple[str, ...])
     file = step.text(f"{language}-version-file")
     read = step.job.conversion.read
     first_version = versions[step.scope.jobs[0]]
-    if first_version in {
-        *files,
-        "default",
-    }:  # setup-ruby takes a file name as the version, or "default" to search `files`
+    # setup-ruby takes a file name as the version, or "default" to search `files`.
+    if first_version in {*files, "default"}:
         versions = dict.fromkeys(versions, "")
         file = first_version.removeprefix("default")  # "default" names no file, so one is looked for below
     if not any(versions.values()):

@@ -173,9 +173,8 @@ class _PageCheck:
             if pages_after_map == 0:  # this page is a pointer map
                 self._page_types = bytes(page[::_MAP_ENTRY_BYTES])  # the type is the first byte of each entry
                 continue
-            page_type = self._page_types[
-                pages_after_map - 1
-            ]  # the map's entry 0 describes the page right after the map
+            # The map's entry 0 describes the page right after the map.
+            page_type = self._page_types[pages_after_map - 1]
             if page_type not in _BTREE_TYPES:
                 continue
             start, end = _unallocated_range(page)

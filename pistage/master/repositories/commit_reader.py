@@ -122,21 +122,6 @@ class CommitReader(Frozen):
         event = RepositoryEvent(moves=(move_to(ref, self.seen[ref]),), git_ref=ref)
         return next(iter(await self.read(event)), None)
 
-    async def _merge_base(self, commit: str, ref: str) -> str:
-        """Return the merge base of a commit in the mirror and the branch `ref`, or "" if they have none."""
-        if (base := self.seen.get(ref)) is None:
-            return ""
-        with suppress(GitError):
-            return await self.mirror.merge_base(base.commit, commit)
-        # Git fails both if there is no merge base and if a commit is missing, so fetch a missing base and try again.
-        if not await self.mirror.has(base.commit):
-            await self.mirror.fetch(ref)
-            if not (await self.mirror.has(base.commit) and await self.mirror.has(commit)):
-                raise PistageError(Code.UNAVAILABLE, f"its server has not sent the commit {base.commit[:10]}")
-            with suppress(GitError):
-                return await self.mirror.merge_base(base.commit, commit)
-        return ""
-
     def _pull_request_of(self, event: RepositoryEvent, ref: str) -> PullRequest | None:
         """Return the open pull request of a branch, if any.
 

@@ -15,7 +15,6 @@ from pistage.core.machine.environment_scopes import OF_DEPLOYMENT
 from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.environments import PREVIEWS
 from pistage.core.repositories.ref_rules import ref_text
-from pistage.core.repositories.releases import OrderedDeployment as OrderedDeployment  # noqa: PLC0414 - a public name here
 from pistage.master.state.database import Snapshot
 
 # Selects a ref that still uses an environment.

@@ -227,11 +227,6 @@ class JobVariables(Frozen):
         return self._expression(name)
 
 
-def _is_literal(expression: str) -> bool:
-    """Return whether a Pistage expression starts with a quote, as a string literal does."""
-    return expression[0] in "'\""
-
-
 class JobRule(Frozen):
     """The converted `rules` of a GitLab job: the condition under which it runs, and the settings that then apply.
 
@@ -247,21 +242,6 @@ class JobRule(Frozen):
     paths: tuple[str, ...] = ()
     unless: str = "false"
     variables: tuple[tuple[str, str], ...] = ()
-
-
-class _EarlierRule(NamedTuple):
-    """An item of a `rules` list that has already been converted."""
-
-    outcome: JobRule  # has only the settings: `when`, `allow_failure` and `variables`
-    condition: str
-    paths: tuple[str, ...]
-
-
-class _Way(NamedTuple):
-    """One way to reach an outcome: `condition` holds and, if there are `paths`, a file that matches one has changed."""
-
-    condition: str
-    paths: tuple[str, ...]
 
 
 def variables_in(node: Node | None) -> dict[str, str]:
@@ -308,53 +288,6 @@ def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule
     ]
 
 
-def _condition_to_win(condition: str, competing: list[_EarlierRule]) -> str:
-    """Return the condition under which a rule applies, given the earlier rules with another outcome.
-
-    In GitLab, the first matching rule wins. So the rule's own `condition` must hold, and none of `competing` may match.
-    """
-    if any(rule.paths for rule in competing):  # `changes` is not part of the condition, so it cannot be negated
-        raise NotConvertedError("a rule applies only if files did not change: write 'changed' with '!' patterns")
-    reached = both([*(negated(rule.condition) for rule in competing), condition])
-    is_shadowed = any(rule.condition == condition for rule in competing)
-    return "false" if is_shadowed else reached
-
-
-def _rule_for_outcome(outcome: JobRule, ways: list[_Way]) -> JobRule:
-    """Combine the ways to the same outcome into one rule.
-
-    A rule has only one list of paths, so all conditions that come with paths must come with the same ones.
-    """
-    by_condition: dict[str, set[str]] = {}
-    for condition, paths in ways:
-        if paths:
-            by_condition.setdefault(condition, set()).update(paths)
-    distinct_paths = {frozenset(group) for group in by_condition.values()}
-    if len(distinct_paths) > 1:
-        raise NotConvertedError("its rules differ in both 'if' and 'changes': write a task for each")
-    any_way = either(way.condition for way in ways)
-    any_way_without_paths = either(way.condition for way in ways if not way.paths)
-    files: dict[str, None] = {}  # an ordered set
-    if any_way_without_paths != any_way:  # otherwise it does not matter which files have changed
-        files = dict.fromkeys(path for way in ways for path in way.paths)
-    return replace(outcome, condition=any_way, paths=tuple(files), unless=any_way_without_paths)
-
-
-def _any_file_exists(node: Node | None, variables: JobVariables) -> bool:
-    """Evaluate a rule's `exists` now: return whether one of its files exists. Return True if the key is absent."""
-    if node is None:
-        return True
-    paths = as_texts(as_mapping(node, "paths").get("paths") if isinstance(node, MapNode) else node)
-    if any(re.search(r"[*?[{$]|/$", path) for path in paths):
-        raise NotConvertedError("'exists' has a pattern or a directory: remove the rule, or test it in the script")
-    is_found = any(variables.conversion.read(path) is not None for path in paths)
-    message = (
-        f"'exists' of {shortened(', '.join(paths))} was evaluated once, by the import: it is {str(is_found).lower()}"
-    )
-    variables.conversion.change(node, message)
-    return is_found
-
-
 def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -> JobRule:
     """Convert the `only` and `except` keys of a GitLab job to a Pistage condition and path filter.
 
@@ -368,58 +301,6 @@ def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -
     excluded = _conditions_in(job.get("except"), ("refs", "variables"), variables, if_no_refs=[])
     paths = _patterns_of_changes(only.get("changes") if isinstance(only, MapNode) else None, variables)
     return JobRule(condition=both([*required, negated(either(excluded))]), paths=paths)
-
-
-def _conditions_in(
-    node: Node | None, known_keys: tuple[str, ...], variables: JobVariables, *, if_no_refs: list[str]
-) -> list[str]:
-    """Convert the value of `only` or `except` to one condition for its refs, and one for its `variables`, if any.
-
-    The value is a list of refs or a mapping. If it has no refs, the conditions `if_no_refs` take their place.
-    """
-    mapping = as_mapping(node, *known_keys) if isinstance(node, MapNode) else None
-    refs = as_texts(mapping.get("refs") if mapping else node)
-    tests = as_texts(mapping and mapping.get("variables"))
-    conditions = [either(_condition_of_ref(name, variables) for name in refs)] if refs else list(if_no_refs)
-    if tests:
-        conditions.append(either(map(variables.condition, tests)))
-    return conditions
-
-
-def _condition_of_ref(text: str, variables: JobVariables) -> str:
-    """Convert an item of `only` or `except`: a keyword, a ref or a /pattern/, optionally followed by `@PROJECT`."""
-    name, _, project = text.partition("@")
-    if name in UNSUPPORTED_KEYWORDS:
-        return variables.never(name)
-    if name.startswith("/"):
-        test = matching(".git.branch ~ .git.tag", name)
-        # A merge request has neither branch nor tag, and a regular expression could match that empty string.
-        # The plain comparisons that `matching` may return instead never match it.
-        if "matches(" in test:
-            test = both([negated(IS_MERGE_REQUEST), test])
-    else:
-        test = KEYWORD_CONDITIONS.get(name) or f"{literal(name)} in [.git.branch, .git.tag]"
-    return both([test, variables.condition(f'$CI_PROJECT_PATH == "{project}"') if project else "true"])
-
-
-def _patterns_of_changes(node: Node | None, variables: JobVariables) -> tuple[str, ...]:
-    """Return the patterns of `changes`, with their variables and braces expanded."""
-    waiting = as_texts(as_mapping(node, "paths").get("paths") if isinstance(node, MapNode) else node)
-    paths = []
-    while waiting:
-        path = variables.constant(waiting.pop(0))
-        if path is None or path.startswith(("!", "/", "./")):
-            raise NotConvertedError("'changes' has a variable, or a pattern that matches nothing: write 'changed'")
-        variables.conversion.spend(100)
-        found = re.search(r"\{([^{}]*)\}", path)
-        if found:  # `*.{js,ts}` becomes `*.js` and `*.ts`, which are processed next
-            expanded = [path[: found.start()] + choice + path[found.end() :] for choice in found[1].split(",")]
-            waiting[:0] = expanded  # insert at the front
-        else:
-            # In GitLab, `**` spans directories only as a whole name before a slash. Elsewhere it means `*`, so
-            # `a/**/b` is kept, but `a/**` becomes `a/*` and `a**/b` becomes `a*/b`.
-            paths.append(re.sub(r"(?<=[^/])\*\*+|\*\*+(?![/*])", "*", path))
-    return tuple(paths)
 
 
 def changed_files(rule: JobRule, conversion: Conversion) -> list[str]:
@@ -440,13 +321,6 @@ def changed_files(rule: JobRule, conversion: Conversion) -> list[str]:
     for directory in sorted(directories.values(), key=lambda path: path.count("/")):
         patterns += [directory, f"!{directory}/*"]
     return patterns + [path for path in rule.paths if path not in directories]
-
-
-def _may_be_directory(path: str, conversion: Conversion) -> bool:
-    """Return whether a pattern is not recursive, has no file extension, and names no existing file."""
-    if "**" in path or re.search(r"[^/]\.[^/]+$", path):
-        return False
-    return conversion.read(path) is None
 
 
 def matching(expression: str, pattern: str) -> str:

@@ -1,7 +1,7 @@
 """Explains why an environment refuses a run, and suggests the command with which an admin can allow it.
 
 An environment accepts the repositories and refs that its `rule` lists. Without a rule, it accepts the default branch of
-its `home`, the repository whose default branch last deployed there.
+its `home`, the repository that last deployed there from a default branch, or from a ref that a rule allowed.
 """
 
 from __future__ import annotations

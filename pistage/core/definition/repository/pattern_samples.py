@@ -1,6 +1,6 @@
 """Makes example names that match a glob pattern.
 
-For `v[0-9]/*`, the samples are like `v0/x`, `v3/xxxx…`, `v6/x` and `v9/x`, where `x` is a character that only a
+For `v[0-9]/*`, the samples are like `v0/x`, `v3/xxxx…`, `v7/x` and `v9/x`, where `x` is a character that only a
 wildcard matches. If another pattern matches all samples, it probably matches everything that this one does.
 """
 

@@ -32,7 +32,7 @@ _CLIENTS_MAX: Final = 64  # cached clients with their tokens; the oldest is drop
 class UpstreamClients:
     """One attempt's registry clients, by repository. `policy` returns the mirror's pull policy."""
 
-    def __init__(self, store: GatewayStore, logins: AttemptLogins, policy: Callable[[], PullPolicy]) -> None:
+    def __init__(self, store: GatewayStore, logins: AttemptLogins, policy: Callable[[], PullPolicy | None]) -> None:
         self.build_logins: Mapping[str, RegistryAuth] = {}  # by registry
         self._store = store
         self._logins = logins

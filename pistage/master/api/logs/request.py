@@ -117,7 +117,10 @@ def options_in(request: web.Request) -> LogRequestOptions:
         is_followed=http.is_set(request, "follow"),
         is_stale=http.is_set(request, "stale"),
     )
-    return _event_options(request, options) if form is LogResponseFormat.EVENTS else _refuse_contradictions(options)
+    if form is LogResponseFormat.EVENTS:
+        options = _event_options(request, options)
+    _refuse_contradictions(options)
+    return options
 
 
 def query_in(request: web.Request) -> OutputQuery:
@@ -189,17 +192,17 @@ def _event_options(request: web.Request, options: LogRequestOptions) -> LogReque
     return replace(options, by=OutputUnit.PIECE, offset=chunk_number, part=received_bytes)
 
 
-def _refuse_contradictions(options: LogRequestOptions) -> LogRequestOptions:
+def _refuse_contradictions(options: LogRequestOptions) -> None:
     is_search_in_order = options.pattern is not None and not options.is_by_time
     allows_hits = is_search_in_order and options.form is LogResponseFormat.JSON
-    allows_before = is_search_in_order and not options.has_hits
+    ignores_before = options.form is LogResponseFormat.EVENTS
+    allows_before = ignores_before or (is_search_in_order and not options.has_hits)
     if options.has_hits and not allows_hits:
         raise PistageError(Code.USAGE, "hits: needs grep=, a JSON Lines response, and no order=time")
     if options.before is not None and not allows_before:
         raise PistageError(Code.USAGE, "before: needs grep=, and neither hits= nor order=time")
     if options.is_by_time and options.is_followed:
         raise PistageError(Code.USAGE, "order=time cannot be combined with follow")
-    return options
 
 
 def _form(accept: str) -> LogResponseFormat:

@@ -110,6 +110,14 @@ async def test_hits_beyond_the_limit_are_counted(tmp_path: Path, monkeypatch: py
             assert (status, refused["detail"][:5]) == (400, "hits:")
 
 
+@pytest.mark.parametrize("query", ["hits=1", "hits=1&limit=5", "hits=1&offset=-1"])
+async def test_an_event_stream_refuses_hits(tmp_path: Path, query: str) -> None:
+    async with a_run(tmp_path) as (api, _, _, run_id):
+        path = f"/api/v1/runs/{run_id}/logs?{query}"
+        status, refused = await api.call("GET", path, headers={"Accept": "text/event-stream"})
+        assert (status, refused["detail"][:5]) == (400, "hits:")
+
+
 @pytest.mark.parametrize(
     ("parts", "plain", "full"),
     [

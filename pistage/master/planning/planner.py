@@ -443,6 +443,8 @@ class Planner:
 
         # A batch has no commit and no options, hence the empty submission. The large size gives it a thread of its own.
         made = await self._with_calls(project, Submission(), work, size=limits.REQUEST_BODY_BYTES_MAX)
+        for plan in made.plans:
+            self._supports.refuse_unsupported_keys(plan)
         await self._store_secrets(made.secrets, project, owner)
         return replace(made, plans=tuple(map(self._supports.without_unsupported_reuse_and_date, made.plans)))
 

@@ -47,6 +47,19 @@ async def test_batch_creates_its_runs_in_order(tmp_path: Path) -> None:
         assert scripts == ["echo a", "echo b", "echo a"]
 
 
+async def test_batch_is_refused_until_every_master_supports_its_keys(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    body = with_each("a", "b", definition=ECHO_YAML + "deploys: production\n")
+    async with a_master(tmp_path) as api:
+        with monkeypatch.context() as patched:
+            patched.setattr(type(api.master.context.replica), "command_version", 4)
+            _, refusal = await post(api, body)
+            assert refusal["detail"] == "some masters do not support `deploys` yet"
+        status, made = await post(api, body)
+        assert (status, [item["number"] for item in made["items"]]) == (201, [1, 2])
+
+
 async def test_client_submits_a_batch_of_action_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, Client([api.url], TOKEN) as client:
         await client.put_action("Hello", HELLO_YAML)

@@ -29,7 +29,8 @@ WITH RECURSIVE chain (retry_of, owner, known_by, is_first) AS (
   JOIN run ON run.id = chain.retry_of AND NOT is_first JOIN deployment ON run_id = run.id AND is_rollback
 )
 SELECT owner, known_by, IIF(is_first, retry_of, NULL) FROM chain WHERE EXISTS (
-  SELECT 1 FROM chain JOIN task ON run_id = retry_of WHERE is_first AND position = ?2 AND state = 'succeeded')
+  -- CROSS JOIN keeps SQLite from starting with all tasks that ever succeeded.
+  SELECT 1 FROM chain CROSS JOIN task ON run_id = retry_of WHERE is_first AND position = ?2 AND state = 'succeeded')
 """
 # Selects the approval that a deployment got in the original run. ?1 is the rollback's run, ?2 is the task's position in
 # both runs, and ?3 is the original run. There is no row unless the task is a rollback in ?1. An approval with inputs

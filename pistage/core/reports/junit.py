@@ -21,6 +21,7 @@ from math import isfinite
 from typing import Final
 
 from pistage.core.reports.failure_places import FailurePlace, place_of
+from pistage.core.reports.junit_cases import BoundedText, ReportedTest
 from pistage.core.reports.junit_suites import JUnitSuite, number_attribute
 from pistage.core.reports.reruns import ReportOutcomes, reruns_in
 from pistage.core.reports.xml_events import ReportError, XmlEvents
@@ -30,8 +31,6 @@ from pistage.value import Frozen, Mutable, field, replace
 SLOWEST_MAX: Final = 10
 FAILURES_MAX: Final = 100  # users read only a few; the others are just counted
 NAME_CHARS_MAX: Final = 300
-MESSAGE_CHARS_MAX: Final = 500
-TEXT_CHARS_MAX: Final = 4_000
 _TIME_MAX_S: Final = 1e9
 _BUFFERED_MAX: Final = 50_000  # tests buffered until their suite ends; larger suites are counted in batches
 _SUITE_TAGS: Final = frozenset({"testsuite", "testsuites"})
@@ -166,53 +165,6 @@ class JUnitResults(Mutable, kw_only=False):
             heapq.heappop(self._slowest)
 
 
-class _Text:
-    """A bounded buffer that retains only the start and the end of a string that arrives in chunks."""
-
-    def __init__(self) -> None:
-        self._begin = ""
-        self._end = ""
-        self._is_cut = False
-
-    def write(self, piece: str) -> None:
-        half = TEXT_CHARS_MAX // 2
-        if room := half - len(self._begin):
-            self._begin += piece[:room]
-            piece = piece[room:]
-        self._is_cut = self._is_cut or len(self._end) + len(piece) > half
-        self._end = (self._end + piece)[-half:]
-
-    def read(self) -> str:
-        return f"{self._begin}{' … ' if self._is_cut else ''}{self._end}".strip()
-
-
-class ReportedTest(Mutable, kw_only=False):
-    """The result of one test, as parsed from one XML element."""
-
-    name: str
-    identity: int = 0  # hash of the full test name, or 0 for a failure of a whole suite
-    time: str = ""
-    group: str = ""  # the attribute `classname`
-    file: str = ""
-    line: int | None = None
-    stands_for: int = 1  # number of failures represented, for a suite that counts failures without naming them
-    has_failed: bool = False
-    is_said_to_fail: bool = False  # an attribute marks it as failed; a child element may give the reason
-    is_error: bool = False  # failed with an error rather than an assertion
-    is_torn_down: bool = False  # its teardown raised an error after it had failed
-    is_skipped: bool = False
-    is_expected_to_fail: bool = False
-    is_repeated: bool = False  # it was tried more than once, so it is flaky if it passed
-    message: str = ""
-    text: _Text = field(default_factory=_Text)
-
-    def fail(self, about: Mapping[str, str], *, is_error: bool) -> None:
-        """Record a failure. `about` holds the attributes of the element that reports it."""
-        self.has_failed = not self.is_expected_to_fail
-        self.is_error = is_error
-        self.message = truncate_end(about.get("message") or about.get("type") or "", MESSAGE_CHARS_MAX)
-
-
 class JUnitReader:
     """An incremental parser for one JUnit XML report. Tests that were parsed before an error still count."""
 
@@ -224,7 +176,7 @@ class JUnitReader:
         self._is_of_jest = False
         self._open_suites = [JUnitSuite({})]  # an implicit suite around the whole file, and then the nested ones
         self._open_tests: list[ReportedTest] = []
-        self._failure_text: _Text | None = None  # receives the text of the open <failure> or <error>
+        self._failure_text: BoundedText | None = None  # receives the text of the open <failure> or <error>
         self._failed_count = 0
         self._events = XmlEvents(self._on_start_tag, self._on_end_tag, self._on_text)
 

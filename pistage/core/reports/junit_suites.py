@@ -11,10 +11,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from pistage.core.reports.junit import ReportedTest
+from pistage.core.reports.junit_cases import ReportedTest
 
 
 class JUnitSuite:

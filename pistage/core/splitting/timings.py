@@ -9,7 +9,8 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from pistage.core.plans.splits import UNMEASURED, ShareReport, Split
-from pistage.core.reports.junit import JUnitResults, ReportedTest, seconds_in
+from pistage.core.reports.junit import JUnitResults, seconds_in
+from pistage.core.reports.junit_cases import ReportedTest
 from pistage.core.splitting.attribution import FileIndex
 
 _UNKNOWN_FILE: Final = None  # in place of a file's index, for the tests that could not be attributed to a file

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from pistage.core.plans.splits import UNMEASURED, FileCounts, Rerun, ShareReport, Split
-from pistage.core.reports.junit import FAILURES_MAX, JUnitResults, ReportedTest, seconds_in
+from pistage.core.reports.junit import FAILURES_MAX, JUnitResults, seconds_in
+from pistage.core.reports.junit_cases import ReportedTest
 from pistage.core.splitting.attribution import FileIndex
 from pistage.former.splitting.runner_summaries import RunnerSummary
 

@@ -8,7 +8,7 @@ from sqlite3 import Row
 from typing import Any, Final, NamedTuple
 
 from pistage.api_types.problems import Problem
-from pistage.core.reports.junit import MESSAGE_CHARS_MAX
+from pistage.core.reports.junit_cases import MESSAGE_CHARS_MAX
 from pistage.core.repositories.file_links import file_url
 from pistage.core.repositories.settings import ForgeKind
 from pistage.core.values.text import truncate_end

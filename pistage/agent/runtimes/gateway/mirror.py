@@ -249,7 +249,7 @@ class RegistryMirror:
         if manifest.manifests is None and manifest.config is None:
             raise RegistryError("it is not a manifest")
         self._note_sizes(reference, manifest)
-        declared = read_document(_MediaTypeField, "its manifest", content).media_type
+        declared = read_document(_Typed, "its manifest", content).media_type
         response.content_type = declared or (MANIFEST_TYPE if manifest.manifests is None else INDEX_TYPE)
         response.content_length = len(content)
         response.headers["Docker-Content-Digest"] = reference.digest or digest_of(content)
@@ -383,5 +383,5 @@ class _ClientGoneError(Exception):
     """
 
 
-class _MediaTypeField(Model):
+class _Typed(Model):
     media_type: str = field(default="", name="mediaType")

@@ -35,7 +35,7 @@ EXEMPT = {
         reuse.patterns_of reuse.secrets scheduler.changes shell.open_steps shell.reachable_tasks shell.running_attempt
         task.due_to_resolve task.needed_by task.running_with_async_steps
         attempt.is_unfinished task.due_unchanged task.due_to_split task.runs_due_to_split approval.demands secret.sealed
-        scheduler._task_queued
+        scheduler._task_queued placement._is_untied_sql
     """,
     "reads only runs that are not compacted yet": """
         history.runs_to_compact trace.attempts trace.events_after trace.first_unexported_end trace.last_event
@@ -46,7 +46,7 @@ EXEMPT = {
     """,
     "its caller or helper uses `of_runs`": """
         log.ended_among log.reported_streams statistics.reports_of statistics.specs_of statistics.steps_of
-        statistics.tasks_of
+        statistics.tasks_of retry_candidates.load_retry_candidates
     """,
 }
 

@@ -43,12 +43,14 @@ __all__ = [
     "default_of",
     "field",
     "fields",
+    "fields_of",
     "replace",
 ]
 
 _T = TypeVar("_T")
 _HIDDEN: Final = object()
-_fields_once: Final[Any] = cache(fields)  # cached because `fields` evaluates all annotations
+#: Returns the fields of a class. It is cached because `fields` evaluates all annotations on each call.
+fields_of: Final[Any] = cache(fields)
 
 #: Marks a field that holds a secret. `repr` omits the field, so that it appears in no log or traceback. `Hidden` must
 #: be the outermost type: `Hidden[str | None]`.
@@ -161,7 +163,7 @@ class Tagged(Frozen, metaclass=_OfKind, tag_field="kind"):
 
 def default_of(kind: type[Struct], name: str) -> Any:
     """Return the default value of a field, or `msgspec.NODEFAULT` if it has none."""
-    found = next(one for one in _fields_once(kind) if one.name == name)
+    found = next(one for one in fields_of(kind) if one.name == name)
     return found.default if found.default_factory is NODEFAULT else found.default_factory()
 
 

@@ -1,7 +1,5 @@
 """API response types for users, API tokens and project members. A token's secret is returned only on creation."""
 
-from __future__ import annotations
-
 from typing import NotRequired, TypedDict
 
 

@@ -1,7 +1,5 @@
 """API response types for manual approvals of tasks."""
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.common import RunCaption

@@ -1,7 +1,5 @@
 """API response types for artifacts, caches and test reports."""
 
-from __future__ import annotations
-
 from typing import Any, TypedDict
 
 

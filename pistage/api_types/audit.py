@@ -1,7 +1,5 @@
 """API response types for the audit log."""
 
-from __future__ import annotations
-
 from typing import Literal, TypedDict
 
 

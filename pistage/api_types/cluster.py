@@ -1,10 +1,62 @@
 """API response types for masters, agents, join tokens, queues and browser sessions."""
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.runs import RunReference
+
+
+class DiskUsage(TypedDict, total=False):
+    """What uses the space in one master's data directory."""
+
+    # Keys: state, state_free_pages, raft_log, logs, artifacts_and_caches, mirrors, snapshots, other.
+    used_bytes: dict[str, int]
+    estimated: list[str]  # the keys of `used_bytes` that were extrapolated from a sample
+    total_bytes: int  # the size of the file system
+    measured_at: str | None
+
+
+class FailingDestination(TypedDict):
+    """A repository, notification channel or service for which a master's latest request failed."""
+
+    project: str  # "" if it serves the whole cluster
+    name: str
+    problem: str
+
+
+class UnconfirmedRestore(TypedDict, total=False):
+    """A restore or recovery that a cluster administrator has not confirmed yet.
+
+    `state_at` is the time of the last change in the restored state.
+    """
+
+    at: str
+    state_at: str
+    is_trial: bool
+
+
+class OwnState(TypedDict, total=False):
+    """The replication progress and disk status that a master reports about itself."""
+
+    applied_index: int
+    catching_up: str | None
+    disk_free_bytes: int
+    is_disk_full: bool
+    disk_usage: NotRequired[DiskUsage | None]
+    outgoing: NotRequired[dict[str, list[FailingDestination]]]
+
+
+class MasterOfGroup(TypedDict, total=False):
+    """The status of a master in the cluster, as seen by the master that responded."""
+
+    id: str
+    url: str | None
+    role: str
+    is_voter: bool
+    version: str | None
+    match_index: int | None
+    last_heard_ms: float | None
+    clock_offset_ms: float | None
+    own: NotRequired[OwnState | None]  # present with ?each=1; null if the master does not respond
 
 
 class ClusterAnswer(TypedDict, total=False):
@@ -40,61 +92,11 @@ class ClusterAnswer(TypedDict, total=False):
     masters: list[MasterOfGroup]
 
 
-class MasterOfGroup(TypedDict, total=False):
-    """The status of a master in the cluster, as seen by the master that responded."""
-
-    id: str
-    url: str | None
-    role: str
-    is_voter: bool
-    version: str | None
-    match_index: int | None
-    last_heard_ms: float | None
-    clock_offset_ms: float | None
-    own: NotRequired[OwnState | None]  # present with ?each=1; null if the master does not respond
-
-
-class OwnState(TypedDict, total=False):
-    """The replication progress and disk status that a master reports about itself."""
-
-    applied_index: int
-    catching_up: str | None
-    disk_free_bytes: int
-    is_disk_full: bool
-    disk_usage: NotRequired[DiskUsage | None]
-    outgoing: NotRequired[dict[str, list[FailingDestination]]]
-
-
-class FailingDestination(TypedDict):
-    """A repository, notification channel or service for which a master's latest request failed."""
-
-    project: str  # "" if it serves the whole cluster
-    name: str
-    problem: str
-
-
-class DiskUsage(TypedDict, total=False):
-    """What uses the space in one master's data directory."""
-
-    # Keys: state, state_free_pages, raft_log, logs, artifacts_and_caches, mirrors, snapshots, other.
-    used_bytes: dict[str, int]
-    estimated: list[str]  # the keys of `used_bytes` that were extrapolated from a sample
-    total_bytes: int  # the size of the file system
-    measured_at: str | None
-
-
 class Leader(TypedDict, total=False):
     """The master that is the leader after a leadership transfer."""
 
     leader: str
     leader_url: str | None
-
-
-class RemovedMaster(TypedDict, total=False):
-    """The master that was removed from the cluster, and the remaining masters."""
-
-    removed: Member
-    masters: list[MasterOfGroup]
 
 
 class Member(TypedDict, total=False):
@@ -104,15 +106,11 @@ class Member(TypedDict, total=False):
     url: str | None
 
 
-class UnconfirmedRestore(TypedDict, total=False):
-    """A restore or recovery that a cluster administrator has not confirmed yet.
+class RemovedMaster(TypedDict, total=False):
+    """The master that was removed from the cluster, and the remaining masters."""
 
-    `state_at` is the time of the last change in the restored state.
-    """
-
-    at: str
-    state_at: str
-    is_trial: bool
+    removed: Member
+    masters: list[MasterOfGroup]
 
 
 class ConfirmedRestore(TypedDict):

@@ -3,8 +3,6 @@
 For a version of an action, `is_accepted` means that an administrator has registered or accepted that version.
 """
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.common import Finding
@@ -65,6 +63,13 @@ class ShownExample(TypedDict, total=False):
     text: str
 
 
+class DeclaredTriggers(TypedDict, total=False):
+    """The triggers that a pipeline file declares: its schedules, and the pipelines that it runs after."""
+
+    schedules: list[str]
+    after: list[str]
+
+
 class Linted(TypedDict, total=False):
     """The result of linting a pipeline file."""
 
@@ -76,13 +81,6 @@ class Linted(TypedDict, total=False):
     images_missing: list[str]
     inputs: dict[str, Any] | None
     triggers: DeclaredTriggers
-
-
-class DeclaredTriggers(TypedDict, total=False):
-    """The triggers that a pipeline file declares: its schedules, and the pipelines that it runs after."""
-
-    schedules: list[str]
-    after: list[str]
 
 
 class ShownPlan(TypedDict, total=False):

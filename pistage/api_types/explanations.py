@@ -1,7 +1,5 @@
 """API response types that explain why a task is waiting, running or finished, for `pistage why`."""
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.approvals import Approval

@@ -1,7 +1,5 @@
 """API response types for Git providers ("forges") and for adding and removing repositories."""
 
-from __future__ import annotations
-
 from typing import Any, TypedDict
 
 from pistage.api_types.common import Finding

@@ -1,7 +1,5 @@
 """API response types for steps that are paused on failure ("holds")."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 

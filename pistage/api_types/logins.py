@@ -1,7 +1,5 @@
 """API response types for login: the methods that a cluster offers, and the device login of `pistage login`."""
 
-from __future__ import annotations
-
 from typing import NotRequired, TypedDict
 
 from pistage.api_types.access import LinkedAccount

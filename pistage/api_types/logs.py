@@ -1,7 +1,5 @@
 """API response types for step logs and log searches in the JSON Lines format."""
 
-from __future__ import annotations
-
 from typing import NotRequired, TypedDict
 
 

@@ -1,7 +1,5 @@
 """API response types for the problems of a run: failed tasks, failed tests, annotations and contradictions."""
 
-from __future__ import annotations
-
 from typing import NotRequired, TypedDict
 
 

@@ -1,7 +1,5 @@
 """API response types for projects, their quotas and strict mode."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 

@@ -1,7 +1,5 @@
 """API response types for the status of repositories: their refs, pipeline files and deliveries."""
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.forges import SetupProblem

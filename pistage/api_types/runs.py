@@ -1,7 +1,5 @@
 """API response types for runs and their tasks, attempts and steps."""
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.approvals import Approval

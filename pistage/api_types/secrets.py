@@ -1,7 +1,5 @@
 """API response types for secrets and container registry logins. No response contains a secret value."""
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.common import Finding

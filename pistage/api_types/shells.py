@@ -1,7 +1,5 @@
 """API response types for debug shells."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 

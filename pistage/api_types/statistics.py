@@ -3,8 +3,6 @@
 A statistic is null if there is too little data to compute it.
 """
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from pistage.api_types.runs import TimedRun

@@ -1,7 +1,5 @@
 """API types for what stops with its owner's role, or when it expires."""
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 

@@ -1,7 +1,5 @@
 """Response types for summaries: the Markdown that steps write to $PISTAGE_SUMMARY."""
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 

@@ -1,7 +1,5 @@
 """API response types for the upload of a working tree."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 

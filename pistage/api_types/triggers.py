@@ -1,7 +1,5 @@
 """API response types for schedules, backfills, webhooks, `after` rules and notification channels."""
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.common import Finding

@@ -226,12 +226,13 @@ class _ShownField(Frozen):
 @cache
 def _shown_fields(kind: type) -> list[_ShownField]:
     """Return the fields in `_SHOWN` that a Raft command class has."""
+    field_types = get_type_hints(kind)
     found: list[_ShownField] = []
     for dotted, label in _SHOWN.items():
         path = tuple(dotted.split("."))
         name = path[-1]
         # The class that would declare the field: the command's class for "task", the type of `plan` for "plan.name".
-        owner = kind if len(path) == 1 else get_type_hints(kind).get(path[0])
+        owner = kind if len(path) == 1 else field_types.get(path[0])
         if owner is not None and name in getattr(owner, "__struct_fields__", ()):
             found.append(_ShownField(label=label, path=path, default=default_of(owner, name)))
     return found

@@ -196,7 +196,10 @@ class LazyGroup(CommandGroup):
 )
 @click.version_option(__version__, "--version", message="pistage %(version)s")
 def cli() -> None:
-    gc.enable()  # `main` disabled it for the imports, which are done by now
+    # `main` disabled garbage collection for the imports, which are done by now. Their objects need no collection.
+    if not gc.isenabled():
+        gc.freeze()
+        gc.enable()
 
 
 def load_command(name: str) -> click.Command:

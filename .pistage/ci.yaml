@@ -1,7 +1,7 @@
 # The jobs `lint` and `rootless` of scripts/test. `pistage run` runs them on the working tree.
 name: CI
 on: {push: [main], pull_request: true}
-image: python:3.13
+image: python:3.15
 timeout: 30m
 x-install: &install
   name: install

@@ -29,8 +29,8 @@ ROOT = HERE.parent
 LOCK = HERE / "inputs.sha256"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
-PYTHON = "3.13"
-ZIG = "0.14.1"
+PYTHON = "3.15"
+ZIG = "0.17.1"
 SIZE_BYTES_MAX = 45_000_000
 FRAME_BYTES = 32 << 20  # size of the launcher's buffer, which limits the size of a file
 BLOCK_BYTES = 4096
@@ -56,8 +56,9 @@ ARCHITECTURES = {
     "amd64": Architecture("x86_64", "linux-64", 17),
     "arm64": Architecture("aarch64", "linux-aarch64", 18),  # obstore needs glibc 2.18
 }
-#: Extra constraints for `--upgrade`: the newest SQLite build that is known not to link to ICU.
-HELD_BACK = {"linux-aarch64": ["libsqlite ==3.52.0 h022381a_0"]}
+#: The newest SQLite build that is known not to link to ICU, for platforms on which Python is installed with one that
+#: does. It is bundled instead. If it is older than Python's own, `check_sqlite` makes sure that it is sufficient.
+HELD_BACK = {"linux-aarch64": "libsqlite ==3.53.4 hd26f1b6_102"}
 
 
 def main() -> None:
@@ -93,7 +94,7 @@ def build(host: Architecture, target: Architecture, work: Path, output: Path) ->
     options = [
         "-target",
         f"{target.machine}-linux-gnu.2.{target.glibc_minor}",
-        "-std=gnu11",
+        "-std=gnu23",
         "-Os",
         "-s",
         "-fPIE",
@@ -135,9 +136,11 @@ def runtime_of(host: Architecture, target: Architecture) -> Path:
     if not (home / "done").exists():
         python, conda, tree = tools(host) / "conda/bin/python", home / "conda", home / "tree"
         verify(install_conda(target, conda, conda_specs(target)))
+        verify(install_held_back(target, home / "sqlite"))
         wheels = download_wheels(python, target, home / "wheels")
         verify({wheel.name: sha256_of(wheel) for wheel in wheels})
-        packages = copy_python(conda, tree)
+        packages = copy_python(conda_packages(conda) | held_back_packages(home / "sqlite"), tree)
+        check_sqlite(tree, target)
         for wheel in wheels:
             with zipfile.ZipFile(wheel) as archive:
                 archive.extractall(tree / SITE)
@@ -146,13 +149,13 @@ def runtime_of(host: Architecture, target: Architecture) -> Path:
         (tree / "lib/libzstd.so.1").rename(home / "libzstd.so")
         check_glibc([home / "libzstd.so", *files_of(tree)], target)
         # GCC's runtime exception refers to the GPL, whose text ships only in packages that are not bundled.
-        gpl = conda_packages(conda)["readline"] / "info/licenses/COPYING"
+        gpl = conda_packages(conda)[f"ld_impl_{target.conda}"] / "info/licenses/COPYING3"
         (tree / "LICENSES.txt").write_text(licenses(packages, tree, gpl), encoding="utf-8")
         shutil.copy(tree / "LICENSES.txt", home)
         (home / "tree.zst").write_bytes(pack(tree, python))
         (home / "bytes").write_text(str(bytes_on_disk(tree) + (home / "libzstd.so").stat().st_size))
-        for used in (conda, tree, home / "wheels"):
-            shutil.rmtree(used)
+        for used in (conda, tree, home / "sqlite", home / "wheels"):
+            shutil.rmtree(used, ignore_errors=True)
         (home / "done").touch()
     return home
 
@@ -170,16 +173,14 @@ def kept(name: str, *inputs: str) -> Path:
 def write_lock(host: Architecture, work: Path, *, is_upgrade: bool) -> None:
     hashes = {name: digest for name, digest in read_lock().items() if not name.endswith(".whl") and not is_upgrade}
     for target in ARCHITECTURES.values() if is_upgrade else (host,):
-        newest = [f"python={PYTHON}", "pip", "libstdcxx", "zstd", *HELD_BACK.get(target.conda, ())]
+        newest = [f"python={PYTHON}", "pip", "libstdcxx", "zstd"]
         hashes = install_conda(target, work / target.conda, newest if is_upgrade else conda_specs(target)) | hashes
-        if "icu" in conda_packages(work / target.conda):
-            # ICU changes what lower() returns, so masters would compute different states. It also adds 12 MB.
-            sys.exit(f"binary: SQLite for {target.conda} is linked to ICU; name a build without it in HELD_BACK")
     python = work / host.conda / "bin/python"
     for target in ARCHITECTURES.values():
         into = work / target.machine
         wheels = [*download_wheels(python, target, into), download_zig(python, target, into)]
         hashes |= {wheel.name: sha256_of(wheel) for wheel in wheels}
+        hashes |= install_held_back(target, into / "sqlite")
     LOCK.write_text("".join(f"{digest}  {name}\n" for name, digest in sorted(hashes.items())))
 
 
@@ -211,6 +212,18 @@ def install_conda(target: Architecture, prefix: Path, specs: list[str]) -> dict[
         CONDA_OVERRIDE_GLIBC=f"2.{target.glibc_minor}",
     )
     return {f"{target.conda}/{record['fn']}": record["sha256"] for record in conda_records(prefix)}
+
+
+def install_held_back(target: Architecture, prefix: Path) -> dict[str, str]:
+    """Install the target's SQLite build from `HELD_BACK`, if it has one, and return the hash of that package."""
+    if target.conda not in HELD_BACK:
+        return {}
+    hashes = install_conda(target, prefix, [HELD_BACK[target.conda]])
+    return {f"held-back/{name}": digest for name, digest in hashes.items() if "/libsqlite-" in name}
+
+
+def held_back_packages(prefix: Path) -> dict[str, Path]:
+    return {name: package for name, package in conda_packages(prefix).items() if name == "libsqlite"}
 
 
 def conda_records(prefix: Path) -> list[dict[str, str]]:
@@ -245,11 +258,11 @@ def download(python: Path, target: Architecture, into: Path, *wanted: str) -> No
     run(python, "-I", "-m", "pip", "download", *quietly, "--only-binary=:all:", *platforms, "--dest", into, *wanted)
 
 
-def copy_python(prefix: Path, tree: Path) -> set[Path]:
+def copy_python(packages: dict[str, Path], tree: Path) -> set[Path]:
     """Copy the interpreter, the standard library and the libraries that they link to. Return the packages used."""
     sources = {
         entry["_path"]: (package, entry.get("prefix_placeholder", "").encode())
-        for package in conda_packages(prefix).values()
+        for package in packages.values()
         for entry in json.loads((package / "info/paths.json").read_bytes())["paths"]
     }
     names = [name for name in sources if name.startswith(f"{STDLIB}/") and not UNUSED.match(name)]
@@ -289,6 +302,21 @@ def relocated(elf: bytes, placeholder: bytes) -> bytes:
         return elf
     strings = re.compile(re.escape(placeholder) + rb"[^\0]*")
     return strings.sub(lambda found: found[0].replace(placeholder, PREFIX).ljust(len(found[0]), b"\0"), elf)
+
+
+def check_sqlite(tree: Path, target: Architecture) -> None:
+    """Exit unless the bundled SQLite works without ICU and has every function that Python's module calls."""
+    if any(tree.glob("lib/libicu*")):
+        # ICU changes what lower() returns, so masters would compute different states. It also adds 12 MB.
+        sys.exit(f"binary: SQLite for {target.conda} is linked to ICU; name a build without it in HELD_BACK")
+    (module,) = tree.glob(f"{STDLIB}/lib-dynload/_sqlite3.*")
+    (library,) = tree.glob("lib/libsqlite3.*")
+    if missing := sqlite_symbols(module) - sqlite_symbols(library):
+        sys.exit(f"binary: SQLite for {target.conda} lacks {min(missing).decode()}; name a newer build in HELD_BACK")
+
+
+def sqlite_symbols(elf: Path) -> set[bytes]:
+    return set(re.findall(rb"\0(sqlite3_\w+)(?=\0)", elf.read_bytes()))
 
 
 def check_glibc(files: list[Path], target: Architecture) -> None:

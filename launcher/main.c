@@ -16,7 +16,6 @@
 #include <fnmatch.h>
 #include <ftw.h>
 #include <stdarg.h>
-#include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -41,7 +40,7 @@ EMBED(libzstd, "libzstd.so");
 static char *reasons = "";
 
 /* Format a string. It is never freed, because the process is about to exec. */
-__attribute__((format(printf, 1, 2))) static char *text(const char *format, ...) {
+[[gnu::format(printf, 1, 2)]] static char *text(const char *format, ...) {
     char *result;
     va_list values;
     va_start(values, format);
@@ -80,16 +79,16 @@ static bool check_owners(const char *path) {
     return check_owner("/", true);
 }
 
-/* Return the real path of a directory, or NULL. Missing directories are created, but only below safe parents. */
+/* Return the real path of a directory, or nullptr. Missing directories are created, but only below safe parents. */
 static char *safe_directory(const char *path) {
-    char *real = realpath(path, NULL);
+    char *real = realpath(path, nullptr);
     if (!real && errno == ENOENT) {
         const char *slash = strrchr(path, '/');
-        if (!safe_directory(!slash ? "." : slash == path ? "/" : text("%.*s", (int)(slash - path), path))) return NULL;
-        if (!mkdir(path, 0700) || errno == EEXIST) real = realpath(path, NULL);
+        if (!safe_directory(!slash ? "." : slash == path ? "/" : text("%.*s", (int)(slash - path), path))) return nullptr;
+        if (!mkdir(path, 0700) || errno == EEXIST) real = realpath(path, nullptr);
     }
     if (!real) fail_by_errno(path);
-    return real && check_owners(real) ? real : NULL;
+    return real && check_owners(real) ? real : nullptr;
 }
 
 static int remove_entry(const char *path, const struct stat *found, int kind, struct FTW *place) {
@@ -117,7 +116,7 @@ static void remove_old_trees(const char *base, time_t idle_s) {
         int lock = open(join(tree, IN_USE), O_RDWR | O_CLOEXEC);
         if (lock < 0) continue;
         struct stat found;
-        if (!fstat(lock, &found) && time(NULL) - found.st_mtime >= idle_s && !flock(lock, LOCK_EX | LOCK_NB))
+        if (!fstat(lock, &found) && time(nullptr) - found.st_mtime >= idle_s && !flock(lock, LOCK_EX | LOCK_NB))
             remove_tree(base, tree);
         close(lock);
     }
@@ -207,7 +206,7 @@ static bool hold(const char *tree) {
     /* The tree may have been removed while this process waited for the lock. */
     if (!flock(lock, LOCK_SH) && !fstat(lock, &locked) && !stat(path, &named) && locked.st_ino == named.st_ino &&
         !access(join(tree, PYTHON), F_OK)) {
-        futimens(lock, NULL); /* fails on a read-only file system, where nothing is removed either */
+        futimens(lock, nullptr); /* fails on a read-only file system, where nothing is removed either */
         setenv("_PISTAGE_TREE_LOCK", text("%d", lock), true); /* for start.py */
         return true;
     }
@@ -247,7 +246,7 @@ static void start_in(const char *directory, int count, char **arguments) {
 
 static const char *variable(const char *name) {
     const char *value = getenv(name);
-    return value && *value ? value : NULL;
+    return value && *value ? value : nullptr;
 }
 
 int main(int count, char **arguments) {

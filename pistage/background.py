@@ -7,10 +7,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
-U = TypeVar("U")
+from typing import Any
 
 
 @asynccontextmanager
@@ -44,12 +41,8 @@ async def run_concurrently(*jobs: Coroutine[Any, Any, object]) -> None:
     """
     try:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(job) for job in jobs]
-            # Wait inside the block. Before Python 3.13, a `TaskGroup` that fails while waiting in `__aexit__` leaves
-            # the current task marked as cancelled, and in 3.11.2 the task's next `asyncio.timeout` then raises
-            # `CancelledError`.
-            if tasks:
-                await asyncio.wait(tasks)
+            for job in jobs:
+                group.create_task(job)
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
 
@@ -68,7 +61,7 @@ async def all_of(jobs: Iterable[Awaitable[Any]]) -> None:
             raise outcome
 
 
-async def both_of(first: Awaitable[T], second: Awaitable[U]) -> tuple[T, U]:
+async def both_of[T, U](first: Awaitable[T], second: Awaitable[U]) -> tuple[T, U]:
     """Run two jobs concurrently, and return their results. Both finish before an error is raised, as with `all_of`."""
     one, other = await asyncio.gather(first, second, return_exceptions=True)
     if isinstance(one, BaseException):
@@ -78,7 +71,7 @@ async def both_of(first: Awaitable[T], second: Awaitable[U]) -> tuple[T, U]:
     return one, other
 
 
-def start_in_group(group: asyncio.TaskGroup, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def start_in_group[T](group: asyncio.TaskGroup, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start `work` as a task in `group`.
 
     Raise `CancelledError` if the group is already shutting down, which can happen when one of its tasks starts more
@@ -91,7 +84,7 @@ def start_in_group(group: asyncio.TaskGroup, work: Coroutine[Any, Any, T]) -> as
         raise asyncio.CancelledError from None
 
 
-async def finish_even_if_cancelled(work: asyncio.Future[T], *, discard: Callable[[T], object] | None = None) -> T:
+async def finish_even_if_cancelled[T](work: asyncio.Future[T], *, discard: Callable[[T], object] | None = None) -> T:
     """Await `work`. If the caller is cancelled, wait for `work` to finish first, then re-raise the cancellation.
 
     Use this for threads and requests, which cannot be interrupted. Once this function returns or raises, it is safe to
@@ -108,7 +101,7 @@ async def finish_even_if_cancelled(work: asyncio.Future[T], *, discard: Callable
         raise
 
 
-async def run_in_thread(work: Callable[..., T], *arguments: Any) -> T:
+async def run_in_thread[T](work: Callable[..., T], *arguments: Any) -> T:
     """Run `work` in a thread like `asyncio.to_thread`, but wait for the thread even if the caller is cancelled."""
     return await finish_even_if_cancelled(asyncio.get_running_loop().run_in_executor(None, work, *arguments))
 

@@ -21,14 +21,13 @@ from enum import EnumType
 from functools import cache, cached_property, partial
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, ClassVar, Final, Literal, Self, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, ClassVar, Final, Literal, Self, Union, get_args, get_origin
 
 import msgspec
 from msgspec import Meta
 
 from pistage.value import Frozen, KeywordOnly, asdict, default_of, fields, replace
 
-T = TypeVar("T")
 _Reader = Callable[[Any], Any]
 
 _TRUTH: Final = dict.fromkeys(("1", "on", "t", "true", "y", "yes"), True)
@@ -181,18 +180,18 @@ class Model(Frozen, metaclass=_Validating, dict=True):
         return json.dumps(self.model_dump(), default=_jsonable, separators=(",", ":"))
 
 
-def validated(kind: type[T], given: object) -> T:
+def validated[T](kind: type[T], given: object) -> T:
     """Validate `given` and convert it to the type `kind`. Raise `InvalidValueError` if it is invalid."""
     is_lax = True  # a `Model` overrides this for its own fields
     made: T = _reader(kind, is_lax)(given)  # type: ignore[arg-type]  # types are hashable
     return made
 
 
-def validated_json(kind: type[T], text: str | bytes) -> T:
+def validated_json[T](kind: type[T], text: str | bytes) -> T:
     """Parse JSON, validate it and convert it to the type `kind`. Raise `InvalidValueError` if it is invalid."""
     try:
         given = msgspec.json.decode(text)
-    except (msgspec.DecodeError, ValueError, RecursionError):  # in msgspec 0.20, `DecodeError` is not a `ValueError`
+    except msgspec.DecodeError, ValueError, RecursionError:  # in msgspec 0.20, `DecodeError` is not a `ValueError`
         raise InvalidValueError("expected JSON") from None
     return validated(kind, given)
 

@@ -54,7 +54,7 @@ fields_of: Final[Any] = cache(fields)
 
 #: Marks a field that holds a secret. `repr` omits the field, so that it appears in no log or traceback. `Hidden` must
 #: be the outermost type: `Hidden[str | None]`.
-Hidden: TypeAlias = Annotated[_T, _HIDDEN]
+Hidden: TypeAlias = Annotated[_T, _HIDDEN]  # noqa: UP040 - a `type` alias would conceal the marker from `_is_hidden`
 
 
 def _comparisons(key: Callable[[Any], Any], *, is_ordered: bool) -> dict[str, Any]:

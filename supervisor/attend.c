@@ -39,7 +39,7 @@ static struct {                 /* requests that were read ahead */
 } input;
 
 #define ANSWER(kind, ...) \
-    send_answer(kind, join(answer_payload(), ANSWER_BYTES_MAX, (const char *const[]){__VA_ARGS__, NULL}))
+    send_answer(kind, join(answer_payload(), ANSWER_BYTES_MAX, (const char *const[]){__VA_ARGS__, nullptr}))
 
 static size_t receive(char *bytes, size_t most) {
     struct pollfd wait = {0, POLLIN, 0};
@@ -69,7 +69,7 @@ static void take(char *bytes, size_t count) {
 }
 
 /* Report an error and exit. Later requests are read and discarded, so that the agent can go on to read the error. */
-static _Noreturn void fail(const char *what, const char *why) {
+[[noreturn]] static void fail(const char *what, const char *why) {
     ANSWER('E', what, ": ", why);
     for (struct pollfd wait = {0, POLLIN, 0}; poll(&wait, 1, 10000) && read(0, order, 65536) > 0;);
     leave(1);
@@ -98,7 +98,7 @@ static void start_command(size_t count, char **words, int (*begin)(char **)) {
     all = own;
     for (char **one = inherited; *one; one++)
         if (!is_named(*one, words + 1, own)) variables[all++] = *one;
-    variables[all] = NULL;
+    variables[all] = nullptr;
     environ = variables;
     if (!begin(words + 1 + own)) fail(HOME, "its output cannot be kept there");
     environ = inherited;
@@ -142,11 +142,11 @@ static int is_wrapper_gone(void) {
 }
 
 /* Send a byte periodically until the wrapper process exits. Used for a command that an earlier connection started. */
-static _Noreturn void watch(const char *key) {
+[[noreturn]] static void watch(const char *key) {
     JOIN(followed.key, key);
     followed.since = tenths_since_boot();
     tell_begun();
-    while (!is_wrapper_gone() && write(1, "", 1) > 0) poll(NULL, 0, WAIT_MS_MAX);
+    while (!is_wrapper_gone() && write(1, "", 1) > 0) poll(nullptr, 0, WAIT_MS_MAX);
     leave(0);
 }
 
@@ -154,7 +154,7 @@ static _Noreturn void watch(const char *key) {
  * is reported only after all output that preceded it. */
 static int has_told_more(void) {
     if (is_told) return 0;
-    const char *end = is_there(EMPTY) ? end_of_pod() : NULL;
+    const char *end = is_there(EMPTY) ? end_of_pod() : nullptr;
     if (*followed.key && !end && !is_kept && is_there(AGAIN)) end = "restarted";
     int is_gone = *followed.key && !end && is_wrapper_gone() && !end_of_pod();
     if (*followed.key && has_sent_output(0) | has_sent_output(1)) return 1;
@@ -174,15 +174,15 @@ static void signal_command(char **words) {
 /* --- requests --------------------------------------------------------------------------------------------- */
 
 /* Hand the rest of the connection over to a file subcommand, a shell, a tunnel or a program. */
-static _Noreturn void turn_to_verb(size_t count, char **words) {
+[[noreturn]] static void turn_to_verb(size_t count, char **words) {
     send_answer('V', 0);
-    if (is_same(words[0], "shell")) leave(shell(0, NULL));
+    if (is_same(words[0], "shell")) leave(shell(0, nullptr));
     if (is_same(words[0], "list")) leave(list(count - 1, words + 1));
     if (is_same(words[0], "contents")) leave(contents(count - 1, words + 1));
-    if (is_same(words[0], "tunnel")) leave(tunnel(0, NULL));
+    if (is_same(words[0], "tunnel")) leave(tunnel(0, nullptr));
     if (is_same(words[0], "feed")) leave(feed(count - 1, words + 1));
     if (is_same(words[0], "seed")) seed(count - 1, words + 1), SAY(1, "done"), leave(0);
-    who(0, NULL);
+    who(0, nullptr);
     tell_agent(1, "", 1);
     take(order, 1);
     leave(0);
@@ -257,7 +257,7 @@ static void take_order(void) {
     char *words[count + 5], *word = order;
     for (size_t at = 0; at < count; at++) words[at] = word, word += length_of(word) + 1;
     for (size_t at = count; at < count + 5; at++) words[at] = "";
-    if (count && (*head == 'S' || *head == 'R' || *head == 'E')) words[count] = NULL;
+    if (count && (*head == 'S' || *head == 'R' || *head == 'E')) words[count] = nullptr;
     carry_out(*head, count, words);
 }
 
@@ -284,7 +284,7 @@ int attend(int count, char **words) {
         }
         is_busy |= has_told_more();
         wait_ms = is_busy ? 0 : wait_ms < WAIT_MS_MAX ? wait_ms + 1 + wait_ms / 4 : wait_ms;
-        reap(NULL);
+        reap(nullptr);
     }
     return 0;
 }

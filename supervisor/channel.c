@@ -127,7 +127,7 @@ static void open_slot(struct slot *slot, size_t length) {
         words[count++] = word;
     }
     if (count < 2) leave(INVALID);
-    words[count] = NULL;
+    words[count] = nullptr;
     /* No fork escapes this call, which spares only the caller and process 1. Only in a container is there no parent. */
     if (count == 3 && is_same(words[2], "clear") && !getppid() && is_there(READY)) kill(-1, SIGKILL);
     slot->is_open = 1, slot->code = -1, slot->count = slot->credit = 0;

@@ -32,7 +32,7 @@ int turn_into(char **words) {
         while (at[length] && at[length] != ':') length++;
         if (length + length_of(words[0]) + 2 <= sizeof path) {
             for (size_t index = 0; index < length; index++) path[index] = at[index];
-            join(path + length, sizeof path - length, (const char *const[]){length ? "/" : "./", words[0], NULL});
+            join(path + length, sizeof path - length, (const char *const[]){length ? "/" : "./", words[0], nullptr});
             int cause = become(path, words);
             if (cause != ENOENT && cause != ENOTDIR) worst = cause;
         }
@@ -44,7 +44,7 @@ int turn_into(char **words) {
 
 /* Report why the command could not start, and exit. The report goes to the `failure` pipe if there is one, and
  * otherwise to the command's error output. */
-static _Noreturn void give_up(int cause, int failure, int errors, const char *what) {
+[[noreturn]] static void give_up(int cause, int failure, int errors, const char *what) {
     if (failure >= 0) write_all(failure, (char *)&cause, sizeof cause);
     else SAY(errors, what, ": ", error_text(cause), "\n");
     leave(cause == ENOENT ? 127 : 126);
@@ -100,7 +100,7 @@ int code_of(int status) {
 /* feed FILE WORD…: exec a command with FILE as its standard input, and a high limit of open files. */
 int feed(int count, char **words) {
     if (count < 2) return 2;
-    words[count] = NULL;        /* `attend` pads its words with empty strings instead */
+    words[count] = nullptr;        /* `attend` pads its words with empty strings instead */
     raise_open_files();
     int from = open(words[0], O_RDONLY);
     if (from > 0) copy_fd(from, 0), close(from);

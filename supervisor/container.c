@@ -8,7 +8,7 @@
 #define FILE_BYTES_MAX 262144
 #define GROUPS_MAX 256
 
-/* In a file such as /etc/passwd, return field `wanted` of the line whose field `at` equals `value`, or NULL. */
+/* In a file such as /etc/passwd, return field `wanted` of the line whose field `at` equals `value`, or nullptr. */
 static const char *field_of(const char *file, int at, const char *value, int wanted) {
     static char text[FILE_BYTES_MAX];
     read_text(file, text, sizeof text);
@@ -22,7 +22,7 @@ static const char *field_of(const char *file, int at, const char *value, int wan
         if (*next) *next++ = 0;
         if (fields[at] && fields[wanted] && is_same(fields[at], value)) return fields[wanted];
     }
-    return NULL;
+    return nullptr;
 }
 
 static int is_number(const char *text) {
@@ -80,7 +80,7 @@ static void move_home(const char *id) {
     }
 }
 
-/* Switch from root to USER[:GROUP] of this image, as container engines do. Returns an error message, or NULL. */
+/* Switch from root to USER[:GROUP] of this image, as container engines do. Returns an error message, or nullptr. */
 const char *become_user(const char *name) {
     char digits[12], known[64];
     unsigned user, group, groups[1 + GROUPS_MAX];
@@ -90,7 +90,7 @@ const char *become_user(const char *name) {
     move_home(id);
     groups[0] = group;          /* also a supplementary group, so that a setgid program cannot drop it */
     int error = change_user(user, group, groups, 1 + (*known && !find(name, ":") ? groups_of(known, groups + 1) : 0));
-    return error ? error_text(-error) : NULL;
+    return error ? error_text(-error) : nullptr;
 }
 
 /* Create a directory and its parents. Returns 1 if the directory itself was created. */
@@ -159,7 +159,7 @@ int init(int count, char **words) {
     make_directories(count, words);
     close(open(READY, O_WRONLY | O_CREAT | O_CLOEXEC));
     for (; heard != SIGTERM && heard != SIGINT; heard = next_signal())
-        while (reap(NULL) > 0);
+        while (reap(nullptr) > 0);
     return 0;
 }
 
@@ -167,7 +167,7 @@ int init(int count, char **words) {
 int is_ready(void) {
     for (int waits = 0; !is_kept && !is_there(READY); waits++) {
         if (waits == READY_WAITS) return 0;
-        poll(NULL, 0, 10);
+        poll(nullptr, 0, 10);
     }
     return 1;
 }

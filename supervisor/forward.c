@@ -35,7 +35,7 @@ static struct pollfd wait_of(const struct direction *one) {
     return one->begin < one->end ? (struct pollfd){one->to, POLLOUT, 0} : (struct pollfd){one->from, POLLIN, 0};
 }
 
-static _Noreturn void relay(int client, char **route, int signals) {
+[[noreturn]] static void relay(int client, char **route, int signals) {
     static struct direction both[2];
     int service = connect_to(number_in(route[1]), number_in(route[2]));
     if (service < 0) leave(1);
@@ -53,7 +53,7 @@ static _Noreturn void relay(int client, char **route, int signals) {
 }
 
 /* `waits` holds two listeners per route, followed by a free slot for the signal descriptor. */
-static _Noreturn void serve(struct pollfd *waits, int count, char **words) {
+[[noreturn]] static void serve(struct pollfd *waits, int count, char **words) {
     new_session();
     for (int fd = 0; fd < 3; fd++) close(fd), open("/dev/null", fd ? O_WRONLY : O_RDONLY);
     int signals = open_signals();
@@ -61,7 +61,7 @@ static _Noreturn void serve(struct pollfd *waits, int count, char **words) {
     for (;;) {
         if (poll(waits, count + 1, -1) < 0) continue;
         leave_if_stopped(signals);
-        while (reap(NULL) > 0);
+        while (reap(nullptr) > 0);
         for (int at = 0; at < count; at++) {
             int client = waits[at].revents ? accept_link(waits[at].fd) : -1;
             if (client < 0) continue;

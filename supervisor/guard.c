@@ -47,7 +47,7 @@ int guard(int count, char **words) {
     close_on_exec(socket);
     adopt_orphans();
     if (make_pipe(failure)) return 1;
-    pid_t command = start(words + 2, NULL, "/dev/null", 1, 2, failure[1]);
+    pid_t command = start(words + 2, nullptr, "/dev/null", 1, 2, failure[1]);
     if (command < 0) cause = -command;
     for (int fd = 0; fd < 3; fd++) close(fd);   /* the command's streams must close when it exits */
     if (is_script) close(SCRIPT_FD);

@@ -13,7 +13,7 @@ static void serve(int signals) {
     if (!fork()) {              /* if fork fails, the agent sees a closed connection */
         for (int fd = 0; fd < 3; fd++) copy_fd(link, fd);
         close(link), close(signals), close(LISTENER);
-        leave(attend(0, NULL));
+        leave(attend(0, nullptr));
     }
     close(link);
 }
@@ -33,7 +33,7 @@ int keep(int count, char **words) {
         while (read(waits[0].fd, &heard, sizeof heard) > 0)
             /* When process 1 exits, the kernel kills all other processes. */
             if (heard.signal == SIGTERM && !heard.sender && !heard.code) return 0;
-        while (reap(NULL) > 0);
+        while (reap(nullptr) > 0);
         if (waits[1].revents) serve(waits[0].fd);
     }
 }

@@ -147,7 +147,7 @@ char **environ;
 
 __asm__(".text; .globl _start; _start: " BEGIN);
 
-__attribute__((used)) _Noreturn void begin(long *start) {
+[[gnu::used, noreturn]] void begin(long *start) {
     char **words = (char **)(start + 1);
     environ = words + *start + 1;
     leave(main(*start, words));
@@ -203,7 +203,7 @@ void never_block(int fd) { ask(FCNTL, fd, F_SETFL, ask(FCNTL, fd, F_GETFL) | O_N
 
 int poll(struct pollfd *waits, int count, int most_ms) {
     long most[2] = {most_ms / 1000, most_ms % 1000 * 1000000L}; /* s, ns */
-    return ask(PPOLL, waits, count, most_ms < 0 ? NULL : most);
+    return ask(PPOLL, waits, count, most_ms < 0 ? nullptr : most);
 }
 
 long list_directory(int fd, void *entries, size_t size) { return ask(GETDENTS64, fd, entries, size); }
@@ -273,7 +273,7 @@ void change_open_owner(int fd, unsigned user, unsigned group) { ask(FCHOWNAT, fd
 void change_open_mode_and_time(int fd, unsigned mode, long seconds, long nanoseconds) {
     long times[4] = {seconds, nanoseconds, seconds, nanoseconds};
     ask(FCHMOD, fd, mode);
-    ask(UTIMENSAT, fd, NULL, times);
+    ask(UTIMENSAT, fd, 0, times);
 }
 
 /* --- TCP -------------------------------------------------------------------------------------------------- */
@@ -352,7 +352,7 @@ unsigned tenths_since_boot(void) {
     return 10 * now[0] + (unsigned)now[1] / 100000000;
 }
 
-_Noreturn void leave(int code) {
+[[noreturn]] void leave(int code) {
     for (;;) ask(EXIT_GROUP, code);
 }
 
@@ -371,7 +371,7 @@ void raise_open_files(void) {
     struct {
         unsigned long long soft, hard;
     } limit;
-    if (ask(PRLIMIT64, 0, RLIMIT_NOFILE, NULL, &limit)) return;
+    if (ask(PRLIMIT64, 0, RLIMIT_NOFILE, 0, &limit)) return;
     limit.soft = limit.hard < OPEN_FILES_MAX ? limit.hard : OPEN_FILES_MAX;
     ask(PRLIMIT64, 0, RLIMIT_NOFILE, &limit);
 }
@@ -404,14 +404,14 @@ int identity_of(const char *path, unsigned long long numbers[3]) {
 
 /* --- signals ---------------------------------------------------------------------------------------------- */
 
-void block_signals(void) { ask(RT_SIGPROCMASK, SIG_SETMASK, &every_signal, NULL, sizeof every_signal); }
-void unblock_signals(void) { ask(RT_SIGPROCMASK, SIG_SETMASK, &no_signal, NULL, sizeof no_signal); }
-int next_signal(void) { return ask(RT_SIGTIMEDWAIT, &every_signal, NULL, NULL, sizeof every_signal); }
+void block_signals(void) { ask(RT_SIGPROCMASK, SIG_SETMASK, &every_signal, 0, sizeof every_signal); }
+void unblock_signals(void) { ask(RT_SIGPROCMASK, SIG_SETMASK, &no_signal, 0, sizeof no_signal); }
+int next_signal(void) { return ask(RT_SIGTIMEDWAIT, &every_signal, 0, 0, sizeof every_signal); }
 int open_signals(void) { return ask(SIGNALFD4, -1, &every_signal, sizeof every_signal, O_CLOEXEC | O_NONBLOCK); }
 
 void reset_signal(int signal) {
     static const unsigned long long as_at_first[4]; /* all zeros means SIG_DFL in every architecture's layout */
-    ask(RT_SIGACTION, signal, as_at_first, NULL, sizeof every_signal);
+    ask(RT_SIGACTION, signal, as_at_first, 0, sizeof every_signal);
 }
 
 /* --- memory ----------------------------------------------------------------------------------------------- */
@@ -433,7 +433,7 @@ void *grow(const void *array, size_t count, size_t size) {
     static char *end;
     if (!end) end = (char *)((ask(BRK, 0) + 15) & -16);
     char *room = end, *after = room + ((size + 15) & -16);
-    if ((char *)ask(BRK, after) < after) return NULL;
+    if ((char *)ask(BRK, after) < after) return nullptr;
     end = after;
     return memcpy(room, array, count);
 }

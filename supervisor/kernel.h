@@ -6,8 +6,6 @@
 #ifndef KERNEL_H
 #define KERNEL_H
 
-#define NULL ((void *)0)
-
 typedef __SIZE_TYPE__ size_t;
 typedef int pid_t;
 
@@ -110,7 +108,7 @@ pid_t fork(void);
 int execve(const char *path, char **words, char **environment);
 int change_user(unsigned user, unsigned group, const unsigned *others, int count);
 unsigned tenths_since_boot(void);                       /* tenths of a second, including time suspended */
-_Noreturn void leave(int code);
+[[noreturn]] void leave(int code);
 pid_t reap(int *status);                                /* a child that has exited; 0 if all still run */
 /* Read the CPU time and peak memory of reaped children and their descendants. */
 void usage_of_ended(unsigned *hundredths, unsigned *largest_kib);
@@ -136,7 +134,7 @@ void reset_signal(int signal);
 
 void *memcpy(void *restrict to, const void *restrict from, size_t count);
 
-/* Copy `count` bytes of an array into a new block of `size` bytes. Returns NULL if out of memory. Nothing is ever
+/* Copy `count` bytes of an array into a new block of `size` bytes. Returns nullptr if out of memory. Nothing is ever
  * freed. */
 void *grow(const void *array, size_t count, size_t size);
 int discard_pages(void *start, size_t size);            /* frees their memory; they then read as zeros */

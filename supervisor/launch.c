@@ -35,14 +35,14 @@ static void mount_bind(unsigned number, char **words) {
     JOIN(target, "binds/", digits_of(number, digits));
     /* Before Linux 5.12, submounts cannot be made read-only in one call, so a read-only bind omits them. */
     int is_read_only = is_same(words[0], "ro"), is_whole = !is_read_only || close_for_writing("") != -ENOSYS;
-    check(mount(words[1], target, NULL, MS_BIND | (is_whole ? MS_REC : 0), NULL), words[1]);
+    check(mount(words[1], target, nullptr, MS_BIND | (is_whole ? MS_REC : 0), nullptr), words[1]);
     check(identity_of(target, found), words[1]);
     for (int at = 0; at < 3; at++) {
         if (found[at] == number_in(words[2 + at])) continue;
         SAY(2, words[1], " was replaced after it was checked\n");
         leave(1);
     }
-    check(mount(NULL, target, NULL, MS_PRIVATE | MS_REC, NULL), words[1]);
+    check(mount(nullptr, target, nullptr, MS_PRIVATE | MS_REC, nullptr), words[1]);
     if (is_read_only && is_whole) check(close_for_writing(target), words[1]);
 }
 
@@ -51,7 +51,7 @@ int launch(int count, char **words) {
     if (count < 5) return 2;
     new_session();
     check(own_mounts(), "no namespace for mounts can be made");
-    check(mount(NULL, "/", NULL, MS_SLAVE | MS_REC, NULL), "/");
+    check(mount(nullptr, "/", nullptr, MS_SLAVE | MS_REC, nullptr), "/");
     check(change_directory(words[0]), words[0]);
     for (; at + BIND_WORDS < count && !is_same(words[at], "--"); at += BIND_WORDS) mount_bind(at / BIND_WORDS, words + at);
     if (at + 1 >= count) return 2;

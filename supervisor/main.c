@@ -22,9 +22,9 @@ static int rename_variables(int count, char **words) {
         size_t number = next_number(&rest);
         if (number >= names || *rest != '=') continue;
         renamed[found++] = free;
-        free += join(free, texts + size - free, (const char *const[]){words[1 + number], rest, NULL}) + 1;
+        free += join(free, texts + size - free, (const char *const[]){words[1 + number], rest, nullptr}) + 1;
     }
-    renamed[found] = NULL;
+    renamed[found] = nullptr;
     environ = renamed;
     int cause = turn_into(words + 1 + names);
     SAY(2, words[1 + names], ": ", error_text(cause), "\n");
@@ -35,7 +35,7 @@ static int rename_variables(int count, char **words) {
 static int fed(int count, char **words) {
     (void)count, (void)words;
     char program[64];
-    while (!read_text("/proc/1/cmdline", program, sizeof program) || is_same(program, HOME "/supervisor")) poll(NULL, 0, 5);
+    while (!read_text("/proc/1/cmdline", program, sizeof program) || is_same(program, HOME "/supervisor")) poll(nullptr, 0, 5);
     SAY(1, "+");
     return 0;
 }

@@ -28,11 +28,11 @@ static void mark(const char *path) {
     close(open(path, O_WRONLY | O_CREAT | O_CLOEXEC));
 }
 
-/* Return the reason why the pod has ended, or NULL if it has not. */
+/* Return the reason why the pod has ended, or nullptr if it has not. */
 const char *end_of_pod(void) {
     if (is_there(POD "/stopped")) return "stopped";
     if (is_there(POD "/killed")) return "killed";
-    return is_there(POD "/expired") || has_expired() ? "expired" : NULL;
+    return is_there(POD "/expired") || has_expired() ? "expired" : nullptr;
 }
 
 void end_pod(const char *why) {
@@ -64,7 +64,7 @@ static int is_told_to_stop(int signals) {
 
 static int has_children(void) {
     pid_t ended;
-    while ((ended = reap(NULL)) > 0);
+    while ((ended = reap(nullptr)) > 0);
     return !ended;
 }
 

@@ -33,7 +33,7 @@ static int has_room(struct list *list) {
 }
 
 static int described(const char *name, struct process *process) {
-    char path[64], text[1024], *field = NULL;
+    char path[64], text[1024], *field = nullptr;
     JOIN(path, "/proc/", name, "/stat");
     read_text(path, text, sizeof text);
     for (char *at = text; *at; at++)
@@ -68,7 +68,7 @@ static int is_spared(const struct tree *tree, pid_t pid) {
 }
 
 static pid_t first_child(const struct list *list, const struct tree *tree, pid_t parent) {
-    const struct process *first = NULL;
+    const struct process *first = nullptr;
     for (size_t at = 0; at < list->count; at++) {
         const struct process *one = &list->all[at];
         if (one->parent != parent || is_spared(tree, one->pid)) continue;
@@ -86,7 +86,7 @@ static const struct process *process_of(const struct list *list, pid_t pid) {
         if (list->all[middle].pid < pid) low = middle + 1;
         else high = middle;
     }
-    return low < list->count && list->all[low].pid == pid ? &list->all[low] : NULL;
+    return low < list->count && list->all[low].pid == pid ? &list->all[low] : nullptr;
 }
 
 /* Mark all descendants of `top`, including the orphans that it has adopted. */
@@ -130,7 +130,7 @@ static int stop_and_ends_by_term(pid_t pid) {
         if (!has_term(pid, "\nSigBlk:")) return 1;
         if (tries == 20) return 0;
         kill(pid, SIGCONT);
-        poll(NULL, 0, 25);
+        poll(nullptr, 0, 25);
     }
 }
 
@@ -182,7 +182,7 @@ void stop_tree(const struct tree *tree) {
         look(&list);
         mean_below(&list, tree, above);
         for (size_t at = 0; at < list.count; at++) are_left |= is_beside(&list.all[at], command);
-        if (are_left) poll(NULL, 0, wait_ms);
+        if (are_left) poll(nullptr, 0, wait_ms);
     }
     kill(command, SIGTERM);
     kill(command, SIGCONT);
@@ -192,7 +192,7 @@ void stop_tree(const struct tree *tree) {
 void kill_tree(const struct tree *tree) {
     struct list list = {0};
     for (int tries = 0, are_left = 1; are_left && tries < 200; tries++) {
-        if (tries) poll(NULL, 0, tries < 10 ? 1 : 20);
+        if (tries) poll(nullptr, 0, tries < 10 ? 1 : 20);
         are_left = 0;
         look(&list);
         mean_below(&list, tree, tree->root);
@@ -220,7 +220,7 @@ int may_print_more(unsigned ended_at) {
     struct tree tree = {getpid(), 1, {0, 0}};
     unsigned waited = tenths_since_boot() - ended_at;
     pid_t ended;
-    while ((ended = reap(NULL)) > 0);
+    while ((ended = reap(nullptr)) > 0);
     if (ended < 0 || waited > FILTER_TENTHS) return 0;
     if (waited <= LEFTOVER_TENTHS) return 1;
     look(&list);
@@ -260,7 +260,7 @@ int clear(int count, char **words) {
     for (int tries = 0; tries < 100 && is_there(READY); tries++) {
         look(&list);
         if (list.count == 3) return kills_for_memory() > 0;     /* files in memory may still fill the container */
-        poll(NULL, 0, tries < 10 ? 1 : 20);
+        poll(nullptr, 0, tries < 10 ? 1 : 20);
     }
     return 1;
 }

@@ -231,7 +231,7 @@ int run_detached(char **words) {
         for (int fd = 0; fd < 3; fd++) close(fd), open("/dev/null", fd ? O_WRONLY : O_RDONLY);
         /* Ending a pod first records the reason, then kills the descendants of process 1. After reparenting, this
          * process is therefore either killed or sees that the pod has ended. */
-        while (getppid() == between) poll(NULL, 0, 1);
+        while (getppid() == between) poll(nullptr, 0, 1);
         leave(has_lease() ? run_with(words, streams) : NOT_BEGUN);
     }
     for (int at = 0; at < 2; at++) close(streams[at].file), close(streams[at].from), close(streams[at].to);

@@ -27,7 +27,7 @@ static int each_entry(int directory, void (*visit)(int, const char *)) {
     for (long size; (size = checked(list_directory(directory, entries, sizeof entries)));)
         for (struct entry *one = (void *)entries; (char *)one < (char *)entries + size; one = (void *)((char *)one + one->size)) {
             if (is_same(one->name, ".") || is_same(one->name, "..") || is_same(one->name, "lost+found")) continue;
-            join(path + length, sizeof path - length, (const char *const[]){"/", one->name, NULL});
+            join(path + length, sizeof path - length, (const char *const[]){"/", one->name, nullptr});
             if (visit) visit(directory, one->name);
             path[length] = 0, count++;
         }
@@ -63,7 +63,7 @@ int seed(int count, char **words) {
         if (from < 0 || change_directory(path)) continue;
         int to = checked(open_below(HERE, path));
         lock(to);               /* tasks that start together wait for the first one's copy */
-        if (is_there(UNFINISHED) || !each_entry(to, NULL)) {
+        if (is_there(UNFINISHED) || !each_entry(to, nullptr)) {
             make_directory(UNFINISHED);
             each_entry(from, copy_entry);
             remove_below(to, UNFINISHED, 1);

@@ -35,10 +35,10 @@ static int is_pinged, code = -1;
 static void kill_all(void) {
     struct tree tree = {getpid(), 0, {0, 0}};
     kill_tree(&tree);
-    while (reap(NULL) > 0);
+    while (reap(nullptr) > 0);
 }
 
-static _Noreturn void end(void) {
+[[noreturn]] static void end(void) {
     kill_all();
     leave(0);
 }
@@ -53,7 +53,7 @@ static void begin_answer(char kind, size_t length) {
 }
 
 #define ANSWER(kind, ...) \
-    begin_answer(kind, join(answer.bytes + HEAD, sizeof answer.bytes - HEAD, (const char *const[]){__VA_ARGS__, NULL}))
+    begin_answer(kind, join(answer.bytes + HEAD, sizeof answer.bytes - HEAD, (const char *const[]){__VA_ARGS__, nullptr}))
 
 static void send_more(void) {
     long count = write(1, answer.bytes + answer.begin, answer.end - answer.begin);
@@ -85,7 +85,7 @@ static char take_order(size_t *length) {
 }
 
 /* Report an error, then wait for the request to quit, because a Kubernetes exec drops its process's last output. */
-static _Noreturn void fail(const char *what, const char *why) {
+[[noreturn]] static void fail(const char *what, const char *why) {
     size_t length;
     ANSWER('E', what, *what ? ": " : "", why);
     write_all(1, answer.bytes, answer.end);
@@ -104,7 +104,7 @@ static void add_variables(char **own, size_t count) {
     all = count;
     for (char **one = environ; *one; one++)
         if (!is_named(*one, own, count)) variables[all++] = *one;
-    variables[all] = NULL;
+    variables[all] = nullptr;
     environ = variables;
 }
 
@@ -129,7 +129,7 @@ static void make_streams(int has_terminal, int theirs[3]) {
 }
 
 /* Exec the command or, if none is given, the best available shell. Writes to `failure` if there is no shell. */
-static _Noreturn void become_command(char **words, const int theirs[3], int failure) {
+[[noreturn]] static void become_command(char **words, const int theirs[3], int failure) {
     static char *shells[][2] = {{"bash"}, {"sh"}, {"/bin/sh"}};
     end_with_parent();
     new_session();
@@ -153,10 +153,10 @@ static pid_t start_command(size_t length) {
     size_t count = 0;
     int theirs[3], failure[2], error;
     for (size_t at = 0; at < length; at++) count += !order[at];
-    char **words = grow(NULL, 0, (count + 1) * sizeof *words), *word = order;
+    char **words = grow(nullptr, 0, (count + 1) * sizeof *words), *word = order;
     if (!words || count < START_WORDS) end();
     for (size_t at = 0; at < count; at++) words[at] = word, word += length_of(word) + 1;
-    words[count] = NULL;
+    words[count] = nullptr;
     size_t own = number_in(words[4]);
     if (own > count - START_WORDS) end();
     if ((error = change_directory(words[0]))) fail(words[0], error_text(-error));

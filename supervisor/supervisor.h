@@ -31,8 +31,8 @@ void read_or_leave(char *bytes, size_t count);              /* exits with 0 at t
 const char *error_text(int error);
 
 /* Concatenate strings into a character array, truncating if necessary (JOIN), or write them to a file (SAY). */
-#define JOIN(text, ...) join(text, sizeof text, (const char *const[]){__VA_ARGS__, NULL})
-#define SAY(fd, ...) say(fd, (const char *const[]){__VA_ARGS__, NULL})
+#define JOIN(text, ...) join(text, sizeof text, (const char *const[]){__VA_ARGS__, nullptr})
+#define SAY(fd, ...) say(fd, (const char *const[]){__VA_ARGS__, nullptr})
 size_t join(char *text, size_t size, const char *const words[]);
 void say(int fd, const char *const words[]);
 

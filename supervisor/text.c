@@ -19,11 +19,11 @@ int begins_with(const char *text, const char *part) {
     return 1;
 }
 
-/* Return the first occurrence of `part` in `text`, or NULL. */
+/* Return the first occurrence of `part` in `text`, or nullptr. */
 char *find(const char *text, const char *part) {
     for (; *text; text++)
         if (begins_with(text, part)) return (char *)text;
-    return NULL;
+    return nullptr;
 }
 
 /* Check whether `among` has a variable with the name of `variable`. Each has the form NAME=VALUE. */

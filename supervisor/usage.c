@@ -21,7 +21,7 @@ static int has_looked;
 /* Add the CPU time of a process and of its exited children. Returns a fingerprint of its address space. */
 static unsigned long long add_time(const char *pid, struct sum *sum) {
     char path[64], text[1024];
-    const char *field = NULL;
+    const char *field = nullptr;
     unsigned long long mark = 0;
     JOIN(path, "/proc/", pid, "/stat");
     read_text(path, text, sizeof text);

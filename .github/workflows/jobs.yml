@@ -26,13 +26,13 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300 # scripts/test ends a hung job earlier, and still reports
     container:
-      image: debian:12
+      image: python:3.15-slim-bookworm # Debian 12
       # The engine and the sandbox need privileges, killed processes an init that reaps them, the browser shared memory.
       options: --privileged --init --shm-size 2g
       volumes: [/tmp] # the engine's overlay file system cannot lie on that of the container
     steps:
-      - name: Install Python and git
-        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git python3 python3-venv
+      - name: Install git
+        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
       - uses: actions/checkout@v5
         with:
           persist-credentials: false

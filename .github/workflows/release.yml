@@ -26,6 +26,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: '3.15'
       - name: Build the executable, and run a pipeline with it
         run: |
           scripts/binary
@@ -63,7 +66,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: '3.12'
+          python-version: '3.15'
       - name: Install the wheel, and its dependencies from wheels
         run: |
           python -m pip wheel --no-deps --wheel-dir dist .
@@ -107,6 +110,9 @@ jobs:
         with:
           path: dist
           merge-multiple: true
+      - uses: actions/setup-python@v6
+        with:
+          python-version: '3.15'
       - name: Add the wheel, the chart and the checksums
         run: |
           python3 -m pip wheel --no-deps --wheel-dir dist .

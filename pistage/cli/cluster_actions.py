@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from pistage.cli.connection import find
 from pistage.cli.screen import stdio
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from pistage.config.layers import Config
     from pistage.core.definition import ActionText, Catalogue
 
-T = TypeVar("T")
 _PATIENCE_S: Final = 1.0  # short, so that an unreachable cluster does not delay checking a file
 
 
@@ -93,7 +92,7 @@ class _Cluster:
             return []
         return [one for one in response["findings"] if one["code"] == "no-approver"]
 
-    def _ask(self, question: Callable[[Client], Awaitable[T]]) -> T | None:
+    def _ask[T](self, question: Callable[[Client], Awaitable[T]]) -> T | None:
         if self._has_failed:
             return None
         try:
@@ -104,7 +103,7 @@ class _Cluster:
                 stdio.print_message(f"cannot fetch the cluster's {self._what}: {error}", fg="yellow")
             return None
 
-    async def _answer(self, question: Callable[[Client], Awaitable[T]]) -> T:
+    async def _answer[T](self, question: Callable[[Client], Awaitable[T]]) -> T:
         servers, token, authorities = self._target
         network = SocketNetwork(authorities)
         async with Client(

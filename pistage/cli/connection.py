@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple
 
 from pistage.cli.arguments.options import client_options, logins_file, user_config_file
 from pistage.cli.local.home import POLL_S, LocalDataDir
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from pistage.config.client import ClientConfig
     from pistage.config.layers import Config
 
-T = TypeVar("T")
 
 _ANNOUNCE_GUESTS_AFTER_S: Final = 1.0  # how long an owner waits for its guests before it says so
 _CHECK_OWNER_EVERY_S: Final = 0.5  # how often a guest checks that the owner is still alive
@@ -92,7 +91,7 @@ class _LocalRequest(NamedTuple):
     open_paths: Sequence[str]
 
 
-def connected(
+def connected[T](
     *, may_found: bool = False
 ) -> Callable[[Callable[Concatenate[Client, ...], Awaitable[T]]], Callable[..., T]]:
     """Decorate `async def command(client, ...)`: add the connection options, and call it with a connected client.
@@ -114,7 +113,7 @@ def connected(
     return decorate
 
 
-def call_cluster(
+def call_cluster[T](
     config: Config[ClientConfig],
     question: Callable[[Client], Awaitable[T]],
     *,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from pistage.cli.screen import stdio, terminal
 from pistage.errors import Code, PistageError
@@ -13,14 +13,13 @@ if TYPE_CHECKING:
     from pistage.api_types.runs import RunHead
     from pistage.client import Client, Run
 
-T = TypeVar("T")
 
 _NAMED_MAX = 20
 _RUN_NUMBER = re.compile(r"#\d+(/|$)")
 _RUN_NUMBER_AT_END = re.compile(r"#\d+$")
 
 
-async def with_run(call: Callable[[str], Awaitable[T]], reference: str, *, is_reading: bool = False) -> T:
+async def with_run[T](call: Callable[[str], Awaitable[T]], reference: str, *, is_reading: bool = False) -> T:
     """Call `call` with the run `reference` that the user typed, resolving an abbreviation if necessary.
 
     If the call fails and exactly one run is a close match, the call is repeated with that run's id. For example, `CI#4`

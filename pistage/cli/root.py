@@ -243,7 +243,7 @@ def _settle_home() -> None:
         del os.environ["HOME"]
     try:
         Path("~/.config").expanduser().lstat()
-    except (RuntimeError, PermissionError):
+    except RuntimeError, PermissionError:
         os.environ["HOME"] = "/"  # as container engines do for a user without an entry in /etc/passwd
         if IS_WINDOWS:  # there, all users may create directories in the root of a drive
             os.environ.setdefault("USERPROFILE", os.devnull)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from pistage.agent.files.chunking import index_by_path
 from pistage.agent.files.uploads import BlockUpload
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from pistage.api_types.trees import UploadLimit
     from pistage.client import Client
 
-T = TypeVar("T")
 
 _TRIES: Final = 3  # if files change while they are read
 _NAMED_MAX: Final = 5
@@ -163,7 +162,7 @@ class _BlockSender:
         self._stored_bytes += stored_bytes
         self._progress(self._stored_bytes)
 
-    def _call(self, request: Callable[[Client], Coroutine[Any, Any, T]]) -> Awaitable[T]:
+    def _call[T](self, request: Callable[[Client], Coroutine[Any, Any, T]]) -> Awaitable[T]:
         def call() -> T:
             client = self._idle.pop()  # the most recently used one has an open connection
             try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 from yarl import URL
@@ -14,7 +14,6 @@ from pistage.client.proxies import proxy_for
 from pistage.client.tls import cluster_tls_context
 from pistage.platforms import describe_os_error
 
-T = TypeVar("T")
 _FAILURES = (aiohttp.ClientError, ConnectionError)
 
 
@@ -56,7 +55,7 @@ class AioNetwork:
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def aside(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def aside[T](self, work: Callable[..., T], *arguments: Any) -> T:
         """Run blocking `work` in a thread."""
         return await asyncio.to_thread(work, *arguments)
 

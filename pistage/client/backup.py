@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.client.calls import API, Calls
 from pistage.client.network import CONNECTION_ERRORS, BrokenError, Response
@@ -38,7 +38,6 @@ _RESUMABLE_SINCE: Final = 6
 _SILENT_COPY_S: Final = 24 * 3600.0
 #: A download that was interrupted longer ago than this starts over. Otherwise a new file could hold an old snapshot.
 _RESUMABLE_S: Final = 300.0
-T = TypeVar("T")
 #: Receives the current phase of a long operation, its finished amount, and its total (0 if that is unknown).
 ProgressCallback = Callable[[str, int, int], None]
 
@@ -132,14 +131,14 @@ async def save_snapshot(
                     lambda: download.work_done,
                 )
                 return await transport.network.aside(download.finish)
-            except (OSError, PistageError):
+            except OSError, PistageError:
                 download.discard()
                 raise
     except OSError as error:
         raise PistageError(Code.STORAGE, f"cannot write {path}: {error.strerror}") from None
 
 
-async def _with_retries(
+async def _with_retries[T](
     transport: Transport, fetch: Callable[[], Awaitable[T]], what: str, work_done: Callable[[], int] = lambda: 0
 ) -> T:
     """Call `fetch`, and repeat it after connection errors until the retry deadline has passed.

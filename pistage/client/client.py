@@ -269,7 +269,7 @@ class Client(
         """Change the priority of an unfinished run."""
         return cast("Run", await self._post(f"{_run_path(run)}/priority", {"priority": priority}))
 
-    def follow_events(self, run: str, *, after: str = "") -> AsyncGenerator[Event, None]:
+    def follow_events(self, run: str, *, after: str = "") -> AsyncGenerator[Event]:
         """Yield the run's past and future events until it finishes, reconnecting if a master restarts.
 
         `after` is the id of the last event already seen, or "" to start with the first event.
@@ -288,7 +288,7 @@ class Client(
 
     async def follow_chunks(
         self, run: str, selection: Selection | None = None, *, start: int = 0, is_followed: bool = True
-    ) -> AsyncGenerator[Chunk | Gap, None]:
+    ) -> AsyncGenerator[Chunk | Gap]:
         """Yield a run's log output in numbered chunks, starting at chunk number `start`.
 
         Each `Chunk` names the step and the stream (stdout or stderr) that it came from. A `Gap` marks output that is
@@ -311,7 +311,7 @@ class Client(
         tail: int | None = None,
         limit: int | None = None,
         is_followed: bool = True,
-    ) -> AsyncGenerator[Line | Gap, None]:
+    ) -> AsyncGenerator[Line | Gap]:
         """Yield the run's log lines, and a `Gap` wherever output is missing.
 
         See `Output.follow_lines` for the arguments.
@@ -328,7 +328,7 @@ class Client(
 
     def follow_bytes(
         self, run: str, selection: Selection | None = None, *, offset: int = 0, is_followed: bool = True
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the run's logs as raw bytes, which is the fastest way to read them.
 
         If `selection` matches a single log stream, such as one step's stdout, the bytes are exactly those of that
@@ -340,7 +340,7 @@ class Client(
 
     def search_output(
         self, pattern: Pattern, *, limit: int | None = None, cursor: str | None = None, **filters: str | None
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Search the logs of many runs, and yield the results as JSON objects. The last one has `kind` "end".
 
         Yields at most `limit` lines, by default `limits.FOUND_DEFAULT`. The `filters` are name, state, task, stream,

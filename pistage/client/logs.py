@@ -60,7 +60,7 @@ class Output:
         tail: int | None = None,
         limit: int | None = None,
         is_followed: bool = True,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield a run's logs as raw bytes, in the order in which they arrived, reconnecting as needed.
 
         Start at the byte `offset`, or at the last `tail` lines if that is given. Stop after `limit` lines, if given.
@@ -92,7 +92,7 @@ class Output:
 
     async def follow_pieces(
         self, selection: Selection, *, start: int = 0, is_followed: bool = True
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Yield a run's log chunks, and markers for missing output, as JSON objects.
 
         `start` is the sequence number of the first chunk.
@@ -110,7 +110,7 @@ class Output:
         tail: int | None = None,
         limit: int | None = None,
         is_followed: bool = True,
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Yield a run's log lines as JSON objects, reconnecting as needed.
 
         Reading starts at the first line, or `tail` lines before the end if `tail` is given, and stops after `limit`
@@ -193,7 +193,7 @@ class Output:
 
     async def _follow(
         self, selection: Selection, position: _Position, more: Mapping[str, str], *, is_followed: bool
-    ) -> AsyncGenerator[dict[str, Any], None]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Yield the log's JSON objects from `position` on, reconnecting as needed. `more` adds query parameters."""
         reconnector = streams.StreamReconnector(self._transport)
         while not position.is_done:
@@ -235,7 +235,7 @@ class Output:
 
 async def search(
     transport: Transport, path: str, parameters: Mapping[str, str], *, limit: int, cursor: str | None = None
-) -> AsyncGenerator[dict[str, Any], None]:
+) -> AsyncGenerator[dict[str, Any]]:
     """Search the logs of many runs, and yield at most `limit` matching lines.
 
     The last item is an object of kind "end". Its `next` value can be passed as `cursor` to continue the search.
@@ -266,7 +266,7 @@ def _json_lines(path: str, parameters: Mapping[str, str]) -> Request:
     return Request(method="GET", path=path, parameters=parameters, headers={"Accept": _JSON_LINES})
 
 
-async def _searched(transport: Transport, request: Request) -> AsyncGenerator[dict[str, Any], None]:
+async def _searched(transport: Transport, request: Request) -> AsyncGenerator[dict[str, Any]]:
     """Send one log search request and yield its results as JSON objects.
 
     If the connection breaks, send the request again and skip the results that were already yielded.

@@ -6,9 +6,8 @@ There are two implementations: `aio` for programs with an event loop, and `socke
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
-T = TypeVar("T")
 #: Timeout for establishing a connection.
 CONNECT_S: Final = 5.0
 _SET_AUTHORITY: Final = (
@@ -76,7 +75,7 @@ class HttpNetwork(Protocol):
     async def sleep(self, seconds: float) -> None:
         """Sleep in the way that suits this implementation: blocking, or on the event loop."""
 
-    async def aside(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def aside[T](self, work: Callable[..., T], *arguments: Any) -> T:
         """Run slow work, such as a disk write, without blocking the event loop if there is one."""
 
     def another(self) -> HttpNetwork:

@@ -21,7 +21,7 @@ def read_head(stream: BinaryIO) -> client.HTTPResponse:
         response = client.HTTPResponse(_BorrowedStream(stream))  # type: ignore[arg-type]
         try:
             response.begin()
-        except (client.BadStatusLine, client.UnknownProtocol):
+        except client.BadStatusLine, client.UnknownProtocol:
             raise BrokenError("the server there does not speak HTTP") from None
         except client.HTTPException as error:
             raise BrokenError(f"the response is malformed: {error}") from None

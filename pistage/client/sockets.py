@@ -15,7 +15,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from http.client import HTTPResponse
-from typing import Any, BinaryIO, Final, TypeVar, cast
+from typing import Any, BinaryIO, Final, cast
 from urllib.parse import urlsplit
 
 from pistage.client.network import CONNECT_S, BrokenError, untrusted_certificate_error
@@ -24,7 +24,6 @@ from pistage.client.responses import read_body, read_head
 from pistage.client.tls import cluster_tls_context
 from pistage.platforms import SIGNAL_POLL_S, describe_os_error
 
-T = TypeVar("T")
 #: Delay before also trying a host's next address (Happy Eyeballs, RFC 8305).
 _NEXT_ADDRESS_S: Final = 0.25
 _PORTS: Final = {"http": 80, "https": 443}
@@ -90,7 +89,7 @@ class SocketNetwork:
                 with suppress(queue.Empty):
                     self._woken.get(timeout=min(left_s, SIGNAL_POLL_S))
 
-    async def aside(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def aside[T](self, work: Callable[..., T], *arguments: Any) -> T:
         """Run the blocking function `work` in the calling thread, and return its result.
 
         The asyncio implementation needs a separate thread for such work, but this implementation has no event loop to

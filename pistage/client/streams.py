@@ -20,7 +20,7 @@ _STABLE_AFTER_S: Final = 5.0
 _LINE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
-async def follow_events(transport: Transport, path: str, after: str = "") -> AsyncGenerator[Event, None]:
+async def follow_events(transport: Transport, path: str, after: str = "") -> AsyncGenerator[Event]:
     """Yield the events of the run at `path` that follow the event id `after`, until the run finishes."""
     reconnector = StreamReconnector(transport)
     is_finished = False

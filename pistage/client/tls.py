@@ -77,7 +77,7 @@ def _trusting(context: ssl.SSLContext, authorities: str) -> ssl.SSLContext:
     try:
         for certificate in _certificates(authorities):
             context.load_verify_locations(cadata=certificate)
-    except (ValueError, ssl.SSLError):
+    except ValueError, ssl.SSLError:
         raise PistageError(
             Code.USAGE,
             "tls_ca is not a certificate",
@@ -111,7 +111,7 @@ def _hosts_of_pinned(certificates: list[bytes]) -> frozenset[str]:
             with suppress(x509.ExtensionNotFound):
                 names = list(one.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
             hosts.append({str(name.value).lower() for name in names})
-    except (ValueError, x509.DuplicateExtension):
+    except ValueError, x509.DuplicateExtension:
         # Treat the certificates as not pinned. OpenSSL may still accept them, and then verifies the host in the URL.
         return frozenset()
     if not all(MASTERS_NAME in of_certificate for of_certificate in hosts):

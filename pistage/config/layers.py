@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from pistage.config.converters import expand_home
 from pistage.core.values.pem import certificates_in
@@ -17,16 +17,12 @@ if TYPE_CHECKING:
     from pistage.config.client import ClientConfig
     from pistage.config.services import AgentConfig, MasterConfig
 
-    Section = TypeVar("Section", MasterConfig, AgentConfig, ClientConfig)
-else:
-    Section = TypeVar("Section")
-
 
 _PATH_CHARS_MAX: Final = 200  # a longer `tls_ca` value is a certificate, not a path
 _DER_PREFIXES: Final = (b"\x30\x81", b"\x30\x82")  # how a binary certificate starts
 
 
-class Config(Generic[Section]):
+class Config[Section: (MasterConfig, AgentConfig, ClientConfig)]:
     """Loaded settings, together with the origin (flag, variable, file or default) of each key's value."""
 
     settings: Section
@@ -37,7 +33,7 @@ class Config(Generic[Section]):
         self.origins = origins or {}
 
 
-def load(
+def load[Section: (MasterConfig, AgentConfig, ClientConfig)](
     kind: type[Section],
     *,
     flags: Mapping[str, object] | None = None,
@@ -78,7 +74,7 @@ def peek(key: str, *, flags: Mapping[str, object], file: Path | None) -> object:
     try:
         # Only a regular file can be read again; a pipe has already been consumed.
         node = read_mapping(file, what="the configuration") if file and file.is_file() else None
-    except (PistageError, OSError):
+    except PistageError, OSError:
         return None
     return text_values(node.entries[key]) if node and key in node.entries else None
 

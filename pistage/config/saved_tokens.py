@@ -86,7 +86,7 @@ def read_logins(file: Path) -> list[SavedLogin]:
     try:
         logins = [SavedLogin(*(one[key] for key in SavedLogin._fields)) for one in json.loads(text)]
         json.dumps(logins, ensure_ascii=False).encode()  # reject lone surrogates, which cannot be sent in a request
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         raise _damaged(file) from None
     if not all(_is_well_formed(login) for login in logins):
         raise _damaged(file)

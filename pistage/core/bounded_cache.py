@@ -8,18 +8,15 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Hashable
 from functools import wraps
-from typing import Generic, ParamSpec, TypeVar
 
 from pistage.core import limits
 
-T = TypeVar("T")
-P = ParamSpec("P")
 _LARGEST_SHARE = 16  # by default, one value may take at most 1/16 of the capacity
 _BYTES_MIN = 1_024  # every value counts as at least this size
 _SHORT_REGEX_CHARS = 512  # the cache of `re` holds 512 expressions, which take a few MiB at this length
 
 
-class BoundedCache(Generic[T]):
+class BoundedCache[T]:
     """A cache that evicts the entries that were not used recently.
 
     Entries are kept in two generations, each with half of the capacity. When the young one is full, it replaces the
@@ -58,7 +55,7 @@ class BoundedCache(Generic[T]):
         self._young_bytes += size_bytes
 
 
-def memoized(bytes_max: int) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def memoized[**P, T](bytes_max: int) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Cache the results of a pure function, for arguments with a total size of at most `bytes_max`.
 
     The size of an entry is estimated from the `repr` of the arguments. The arguments must therefore show their whole

@@ -110,7 +110,7 @@ def sentence_of(stored: str) -> str:
     """Return the sentence for a stored reason of any release."""
     try:
         return Reason.load(stored).worded(SENTENCES, displayed)
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         # An older master has stored a user's text that looks like a coded reason, but lacks the expected fields.
         return stored
 

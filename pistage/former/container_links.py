@@ -18,7 +18,7 @@ from pistage.agent.runtimes.kubernetes.exec_connection import PodExec, PodLink
 from pistage.agent.runtimes.kubernetes.pod import RunningPod
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
 from pistage.agent.runtimes.oci.supervisor_connection import OciLink
-from pistage.agent.runtimes.supervisor.connection import SupervisorLink, T
+from pistage.agent.runtimes.supervisor.connection import SupervisorLink
 from pistage.agent.runtimes.supervisor.file_writes import write_files
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.listed_files import ListedTree
@@ -62,7 +62,7 @@ class AttemptPod(RunningPod):
     def linked(self, container: str) -> AbstractAsyncContextManager[SupervisorLink]:
         return PodSupervisor(self, container).linked()
 
-    async def persist(self, job: Callable[[], Awaitable[T]]) -> T:
+    async def persist[T](self, job: Callable[[], Awaitable[T]]) -> T:
         return await PodSupervisor(self, "").persist(job)
 
     async def carry_out(self, container: str, *orders: bytes) -> None:

@@ -36,7 +36,7 @@ class LoopbackRegistry:
         response = web.StreamResponse()
         try:
             await self._forward(request, response)
-        except (aiohttp.ClientError, OSError, TimeoutError):
+        except aiohttp.ClientError, OSError, TimeoutError:
             if not response.prepared:
                 error = {"code": "UNAVAILABLE", "message": f"no HTTP registry answers at {self._registry} on the agent"}
                 return web.json_response({"errors": [error]}, status=400)  # engines would retry a 502 for long

@@ -72,6 +72,6 @@ async def _retry_on_dead_connections(
         _IS_REUSED.set(False)
         try:
             return await send(request)
-        except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError):
+        except aiohttp.ClientOSError, aiohttp.ServerDisconnectedError:
             if request.method != "GET" or not _IS_REUSED.get():
                 raise

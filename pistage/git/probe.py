@@ -52,9 +52,9 @@ async def probe_git(
         return GitAnswer.OUTAGE if _is_temporary(refusal.status) else GitAnswer.UNREACHABLE
     except aiohttp.ClientConnectorDNSError:
         return GitAnswer.UNKNOWN_HOST
-    except (aiohttp.ClientSSLError, ValueError):
+    except aiohttp.ClientSSLError, ValueError:
         return GitAnswer.UNREACHABLE
-    except (aiohttp.ClientError, OSError):
+    except aiohttp.ClientError, OSError:
         return GitAnswer.OUTAGE
 
 

@@ -84,7 +84,7 @@ async def sending(
         try:
             async with reuse_timeout:
                 response = await _send(stack, pooled_session(pool, on_reuse=start_reuse_timeout), remote, request)
-        except (aiohttp.ClientConnectionError, TimeoutError):
+        except aiohttp.ClientConnectionError, TimeoutError:
             was_reused = reuse_timeout.when() is not None
             if not was_reused:
                 raise

@@ -44,7 +44,7 @@ async def fetch_tag_list(
                 answer += piece
                 if len(answer) > _BYTES_MAX:
                     return None
-    except (aiohttp.ClientError, OSError, ValueError, PistageError):
+    except aiohttp.ClientError, OSError, ValueError, PistageError:
         return None
     return await asyncio.to_thread(_as_lines, bytes(answer))
 

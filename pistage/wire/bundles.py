@@ -237,7 +237,7 @@ def _row(entry: BundleEntry) -> list[Any]:
 def _entries_in(packed: bytes) -> list[BundleEntry]:
     try:
         rows = _ROWS.decode(packed)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise _damaged() from None
     for row in rows:
         is_link = row.kind is FileKind.LINK

@@ -9,7 +9,7 @@ import zlib
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import accumulate
-from typing import Final, TypeAlias
+from typing import Final
 
 from pistage.value import Frozen
 
@@ -22,7 +22,7 @@ _VALUE_CHARS_MAX: Final = 200
 _IDLE_S: Final = 3600
 
 #: The values of a metric's labels, in the order of their declaration.
-LabelValues: TypeAlias = tuple[str, ...]
+type LabelValues = tuple[str, ...]
 
 
 class Metric(Frozen, kw_only=False):
@@ -86,7 +86,7 @@ class Histogram:
 
 #: The samples of one metric: a number without labels, pairs of label values and a number, or a histogram. Pairs with
 #: equal labels are summed. If there are too many label sets, only the first ones get their own series.
-Samples: TypeAlias = float | Iterable[tuple[LabelValues, float]] | Histogram
+type Samples = float | Iterable[tuple[LabelValues, float]] | Histogram
 
 
 def metric_type(name: str, metric: Metric) -> str:

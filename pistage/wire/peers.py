@@ -133,7 +133,7 @@ def unpack_peer_message(raw: bytes) -> Message:
         message: Message = _KINDS[code](**dict(zip(_NAMES_OF[code], values, strict=True)))
         if isinstance(message, Append):
             _refuse_gaps(message)
-    except (TypeError, ValueError, LookupError):
+    except TypeError, ValueError, LookupError:
         raise PistageError(Code.INVALID, "not a message of the masters' protocol") from None
     return message
 

@@ -105,5 +105,5 @@ def error_in(frame: ShellFrame) -> PistageError:
     """Extract the `PistageError` from the `ERROR` message with which a debug shell ended."""
     try:
         return PistageError.from_problem(json.loads(frame.data))
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return PistageError(Code.INTERNAL, "the shell has ended with an error that cannot be read")

@@ -9,7 +9,7 @@ which the masters reject the requests of an attempt that they have replaced.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from msgspec import Meta
 
@@ -20,7 +20,6 @@ from pistage.wire.packing import pack_value, unpack_value
 
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]  # SHA-256
 _Short = Annotated[str, Meta(max_length=100)]
-T = TypeVar("T")
 
 
 class UploadRequest(Frozen):
@@ -102,7 +101,7 @@ def pack_fields(value: Any) -> bytes:
     return pack_value(codec.to_plain(type(value), value))
 
 
-def unpack_fields(kind: type[T], raw: bytes) -> T:
+def unpack_fields[T](kind: type[T], raw: bytes) -> T:
     """Deserialize a msgpack message about artifacts or caches into the class `kind`.
 
     Raise `PistageError` (`invalid`) if it is malformed.

@@ -81,7 +81,7 @@ def unpack_manifest(packed: bytes) -> TreeManifest:
     """Deserialize a manifest. Raise `PistageError` (`invalid`) if it is malformed."""
     try:
         manifest = msgspec.msgpack.decode(packed, type=TreeManifest)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise damaged_tree("its manifest is malformed") from None
     for repository in manifest.repositories:
         id_chars = 64 if repository.is_sha256 else 40

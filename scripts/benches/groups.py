@@ -109,7 +109,7 @@ class Servers(ABC):
                 try:
                     if await self.leads(node):
                         leading.append(node)
-                except (OSError, TimeoutError, RefusedError, ValueError, KeyError):
+                except OSError, TimeoutError, RefusedError, ValueError, KeyError:
                     pass
             if len(leading) == 1:
                 return leading[0]

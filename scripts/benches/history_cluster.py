@@ -12,15 +12,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from benches.groups import NODES, ON_HOST, TOKEN, Pistage, an_agent, definition, free_ports
 from benches.load import RefusedError, ask, request
 from benches.pipeline import realistic_pipeline
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.layout import find_states
-
-T = TypeVar("T")
 
 WAIT_S = 1_800.0
 NODE_IDS = "node-ids.json"
@@ -176,7 +174,7 @@ async def under_load(cluster: KeptCluster, agent_program: Path | None = None) ->
     print(f"  load: {runs.result()} realistic runs succeeded, {writes.result()} writes were kept, digests agree")
 
 
-async def until(poll: Callable[[], Awaitable[T]], *, every_s: float = 0.1) -> T:
+async def until[T](poll: Callable[[], Awaitable[T]], *, every_s: float = 0.1) -> T:
     """Return the first true result of `poll`."""
     async with asyncio.timeout(WAIT_S):
         while not (result := await poll()):

@@ -6,7 +6,6 @@ import argparse
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import TypeVar
 
 from benches.load import spread
 
@@ -14,8 +13,7 @@ AT_ONCE = 8
 #: Between two turns, for what the last contestant does behind its answer, such as removing a container.
 _PAUSE_S = 0.05
 
-T = TypeVar("T")
-Call = Callable[[], Awaitable[T]]
+type Call[T] = Callable[[], Awaitable[T]]
 
 
 def add_parts(parser: argparse.ArgumentParser, known: Collection[str]) -> None:
@@ -57,7 +55,7 @@ async def at_once(call: Call[object], count: int) -> float:
     return count / (time.perf_counter() - started)
 
 
-async def in_turn(calls: Mapping[str, Call[T]], rounds: int, *, pause_s: float = _PAUSE_S) -> dict[str, list[T]]:
+async def in_turn[T](calls: Mapping[str, Call[T]], rounds: int, *, pause_s: float = _PAUSE_S) -> dict[str, list[T]]:
     """What each returned in each round. Every other round goes backwards, so that none always follows the same one."""
     results: dict[str, list[T]] = {name: [] for name in calls}
     for number in range(rounds):

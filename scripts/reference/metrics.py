@@ -14,7 +14,8 @@ _HEAD = ("Metric", "Type", "Labels", "Description", "Watch for")
 
 def metrics() -> str:
     return "\n\n".join(
-        f"## {title}\n\n{table(_HEAD, *map(_row, group, group.values()))}" for title, group in _GROUPS.items()
+        f"## {title}\n\n{table(_HEAD, *map(_row, group, group.values(), strict=True))}"
+        for title, group in _GROUPS.items()
     )
 
 

@@ -102,6 +102,6 @@ def _holds(old: Any, new: Any) -> bool:
         case dict():
             return isinstance(new, dict) and all(key in new and _holds(item, new[key]) for key, item in old.items())
         case list():
-            return isinstance(new, list) and len(old) == len(new) and all(map(_holds, old, new))
+            return isinstance(new, list) and len(old) == len(new) and all(map(_holds, old, new, strict=True))
         case _:
             return bool(old == new)

@@ -18,7 +18,7 @@ class Threaded:
     def __init__(self, authorities: str = "") -> None:
         self.sockets = SocketNetwork(authorities)
 
-    async def send(self, *asked: Any, **how: Any) -> "ThreadedAnswer":
+    async def send(self, *asked: Any, **how: Any) -> ThreadedAnswer:
         return ThreadedAnswer(await asyncio.to_thread(run_blocking, self.sockets.send(*asked, **how)))
 
     async def sleep(self, seconds: float) -> None:

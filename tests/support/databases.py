@@ -1,4 +1,4 @@
-"""SQLite connections that close themselves. From Python 3.13 on, a connection left open fails the test."""
+"""SQLite connections that close themselves. A connection left open fails the test."""
 
 from __future__ import annotations
 

@@ -97,9 +97,7 @@ class Layer:
     diff_id: str
 
     @classmethod
-    def of(
-        cls, *entries: Entry, pack: Callable[[bytes], bytes] = lambda tar: gzip.compress(tar, 1, mtime=0)
-    ) -> "Layer":
+    def of(cls, *entries: Entry, pack: Callable[[bytes], bytes] = lambda tar: gzip.compress(tar, 1, mtime=0)) -> Layer:
         tar = tar_of(*entries)
         blob = pack(tar)
         return cls(blob, digest_of(blob), digest_of(tar))
@@ -162,7 +160,7 @@ class FakeRegistry:
 
     @classmethod
     @asynccontextmanager
-    async def serving(cls) -> AsyncIterator["FakeRegistry"]:
+    async def serving(cls) -> AsyncIterator[FakeRegistry]:
         registry = cls()
         async with RawTestServer(registry.answer) as server:
             registry.address = f"127.0.0.1:{server.port}"

@@ -102,7 +102,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return transport, protocol
 
     async def shutdown_default_executor(self, *arguments: Any, **options: Any) -> None:
-        with _working():  # since Python 3.12, this waits for a plain thread with a timeout
+        with _working():  # this waits for a plain thread with a timeout
             await super().shutdown_default_executor(*arguments, **options)
 
     def _is_busy(self) -> bool:

@@ -476,16 +476,6 @@ def test_no_exception_is_tested_for_an_empty_message_with_or() -> None:
     )
 
 
-def test_no_regex_repeats_a_group_possessively() -> None:
-    """`(?:ab|c)*+` ends too early in Python before 3.11.5, including Debian's; `(?>(?:ab|c)*)` is equivalent."""
-    assert_none(
-        f"{name_of(file)}:{number}"
-        for file in FILES
-        for number, line in enumerate(text_of(file).splitlines(), 1)
-        if re.search(r"\)[*+?}]\+", line)
-    )
-
-
 def test_no_attribute_of_another_library_is_assigned() -> None:
     stray = []
     for file in FILES:

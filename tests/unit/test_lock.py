@@ -25,19 +25,28 @@ def test_lock_has_exact_versions_and_no_urls() -> None:
     assert "://" not in TEXT
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.15"])
 @pytest.mark.parametrize(("system", "machine"), [("linux", "x86_64"), ("darwin", "arm64"), ("darwin", "x86_64")])
-def test_the_lock_satisfies_every_requirement_of_the_project(python: str, system: str, machine: str) -> None:
+def test_the_lock_satisfies_every_requirement_of_the_project(system: str, machine: str) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     groups = [project["dependencies"], *project["optional-dependencies"].values()]
-    environment = {"python_version": python, "python_full_version": f"{python}.0"}
-    environment |= {"sys_platform": system, "platform_machine": machine}
+    environment = {"sys_platform": system, "platform_machine": machine}
     versions = locked(environment)
     for wanted in (Requirement(line) for group in groups for line in group):
         if wanted.marker is not None and not wanted.marker.evaluate(environment):
             continue
         version = versions.get(canonicalize_name(wanted.name))
         assert version is not None and version in wanted.specifier, f"{wanted}: run scripts/lock"
+
+
+@pytest.mark.parametrize("extra", [None, "archive"])
+def test_no_dependency_may_be_older_than_the_version_that_is_tested(extra: str | None) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    lines = project["optional-dependencies"][extra] if extra else project["dependencies"]
+    versions = locked({})
+    for wanted in map(Requirement, lines):
+        if wanted.marker is None or wanted.marker.evaluate():
+            lower_bounds = [bound.version for bound in wanted.specifier if bound.operator == ">="]
+            assert lower_bounds == [versions[canonicalize_name(wanted.name)]], f"{wanted}: update pyproject.toml"
 
 
 def test_intel_macs_get_the_last_cryptography_that_has_wheels_for_them() -> None:

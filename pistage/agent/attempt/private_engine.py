@@ -255,7 +255,7 @@ async def _has_dockerd(engine: EngineContainer) -> bool:
     try:
         async with asyncio.timeout(_CHECK_TIMEOUT_S):
             return await engine.check("dockerd", ("/bin/sh", "-c", "command -v dockerd"), OutputTail()) == 0
-    except (ExecutionError, TimeoutError):
+    except ExecutionError, TimeoutError:
         return True
 
 

@@ -136,7 +136,7 @@ class StepTries:
         try:
             async with self._stops.scope():
                 log_position = await output.place()
-        except (StoppedError, OutputRefusedError):
+        except StoppedError, OutputRefusedError:
             return None
         if not self._holds.may_hold(step):  # may have changed during the wait
             return None

@@ -265,13 +265,13 @@ class CheckoutFiles:
             found[entry.path] = DIRECTORY_DIGEST if entry.kind is FileKind.DIRECTORY else digest
         return found
 
-    async def contents(self, entries: Sequence[BundleEntry]) -> AsyncGenerator[bytes | bytearray, None]:
+    async def contents(self, entries: Sequence[BundleEntry]) -> AsyncGenerator[bytes | bytearray]:
         """Yield the concatenated contents of `entries` in chunks."""
         with closing(self._pieces(entries)) as pieces:
             while piece := await run_in_thread(next, pieces, b""):  # b"" marks the end
                 yield piece
 
-    def _pieces(self, entries: Sequence[BundleEntry]) -> Generator[bytes, None, None]:
+    def _pieces(self, entries: Sequence[BundleEntry]) -> Generator[bytes]:
         """Yield the contents of `entries`, with small files joined into pieces of at least `_PIECE_BYTES`."""
         parts: list[bytes] = []
         size = 0

@@ -12,12 +12,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from pistage.wire.git import CheckoutAccess
-
-T = TypeVar("T")
 
 
 class GitQuestion(Enum):
@@ -62,7 +60,7 @@ class CheckoutAnswers:
         self._shared = shared
         self.received: dict[_Key, Any] = {}
 
-    async def fetch(
+    async def fetch[T](
         self, question: GitQuestion, access: CheckoutAccess, ask: Callable[[], Awaitable[T]], *, is_submodule: bool
     ) -> T:
         """Return the answer to `question` if this checkout has already received one. Otherwise call `ask` to get it.

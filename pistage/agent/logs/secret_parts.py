@@ -107,7 +107,7 @@ def _parts_of_document(text: str, kind: FieldKind, depth: int) -> set[str] | Non
         for field_kind, value in _fields_of(documents, kind, seen=set()):
             parts |= _parts_of_field(field_kind, value, depth)
         return parts
-    except (yaml.YAMLError, ValueError, OverflowError, RecursionError):
+    except yaml.YAMLError, ValueError, OverflowError, RecursionError:
         return None
 
 

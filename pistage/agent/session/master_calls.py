@@ -164,7 +164,7 @@ def refusal_in(status: int, raw: bytes) -> PistageError:
     """Convert an error response to a PistageError. If the body has no error code, the HTTP status determines it."""
     try:
         problem = PistageError.from_problem(json.loads(raw))
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         problem = PistageError(Code.INTERNAL, raw[:200].decode("utf-8", "replace") or f"no reason was given ({status})")
     if problem.code is Code.INTERNAL:
         return PistageError(_CODES.get(status, Code.UNAVAILABLE), problem.message, hint=problem.hint)

@@ -50,7 +50,7 @@ def parse_timestamp_argument(text: str, *, now: datetime) -> str:
             moment = datetime.fromtimestamp(seconds, UTC)
         else:
             moment = now - timedelta(seconds=seconds)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise ValueError(_EXPECTED) from None
     if moment.tzinfo is None:
         raise ValueError("a time needs a zone: Z at the end, or an offset such as +02:00")

@@ -167,5 +167,5 @@ class LocalDataDir:
     def _read(self) -> Endpoint | None:
         try:
             return Endpoint(**json.loads(self._endpoint_file.read_text(encoding="utf-8")))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None

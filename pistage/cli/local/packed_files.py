@@ -53,7 +53,7 @@ class ScannedFile(Frozen, gc=False):
     drops_cr: bool = False
     is_pointer: bool = False  # it begins like an LFS pointer
 
-    def pieces(self) -> Generator[bytes, None, None]:
+    def pieces(self) -> Generator[bytes]:
         """Yield the content. If the file has changed since the scan, raise TreeChangedError before the last piece."""
         left = self.size
         checksum = 0
@@ -165,7 +165,7 @@ def _without_cr(pieces: Iterable[bytes]) -> Iterator[bytes]:
 def _reading(path: str) -> Iterator[None]:
     try:
         yield
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+    except FileNotFoundError, NotADirectoryError, IsADirectoryError:
         raise TreeChangedError.of(path) from None
     except OSError as error:
         raise PistageError(Code.CONFLICT, f"cannot read {display_path(path)}: {error.strerror}") from None

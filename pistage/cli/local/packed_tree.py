@@ -86,7 +86,7 @@ class PackedTree:
             for _ in lengths:
                 yield await run_in_thread(next, chunks)
 
-    def _chunks(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Generator[bytearray, None, None]:
+    def _chunks(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Generator[bytearray]:
         with_content = (file for file in files if file.size)
         pieces = (piece for file in with_content for piece in self._sources[file.path]())
         buffer = bytearray()

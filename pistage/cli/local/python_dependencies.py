@@ -64,7 +64,7 @@ def parse_or_none(loads: Callable[[str], object], text: str | None) -> object:
     """Parse `text` with `loads`. Return None if it is malformed, since the install step will report the error."""
     try:
         return loads(text or "")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -51,7 +51,7 @@ def allow_many_open_files(wanted: int = MASTER_OPEN_FILES) -> int:
     allowed = wanted if hard == unlimited else min(wanted, hard)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
-    except (ValueError, OSError):  # the operating system enforces a further limit
+    except ValueError, OSError:  # the operating system enforces a further limit
         allowed = soft
     if allowed < wanted:
         message = "this process may open only %d files, and a busy master needs more: see ulimit -n"

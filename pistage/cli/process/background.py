@@ -7,15 +7,12 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
-from typing import Generic, TypeVar
 
 from pistage.cli.process import signals
 
-T = TypeVar("T")
-
 
 @contextmanager
-def run_service_in_thread(
+def run_service_in_thread[T](
     service: AbstractAsyncContextManager[T], *, when_failed: Callable[[BaseException], object]
 ) -> Iterator[T]:
     """Run the async context manager `service` in a thread for the duration of a `with` statement.
@@ -43,7 +40,7 @@ class _BodyFailedError(Exception):
     """Tells the service's context manager that the body of the caller's `with` statement has raised an exception."""
 
 
-class _ServiceThread(Generic[T]):
+class _ServiceThread[T]:
     """Enters `service` on an event loop in a new thread, and stays inside it until `leave` is called."""
 
     def __init__(self, service: AbstractAsyncContextManager[T], when_failed: Callable[[BaseException], object]) -> None:

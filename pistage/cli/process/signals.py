@@ -5,13 +5,11 @@ from __future__ import annotations
 import signal
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from pistage.client.blocking import run_blocking
 from pistage.errors import PistageError
 from pistage.platforms import signals_named
-
-Result = TypeVar("Result")
 
 
 @asynccontextmanager
@@ -23,7 +21,7 @@ async def unwrap_exception_group() -> AsyncIterator[None]:
         raise _first(group) from None
 
 
-def run(main: Coroutine[Any, Any, Result]) -> Result:
+def run[Result](main: Coroutine[Any, Any, Result]) -> Result:
     """Run a command's coroutine synchronously, without asyncio, and return its result.
 
     The coroutine must use blocking I/O.

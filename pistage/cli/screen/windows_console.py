@@ -9,11 +9,10 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.platforms import change_console_mode
 
-T = TypeVar("T")
 _STDIN: Final = 0
 _STDOUT: Final = 1
 _STDERR: Final = 2
@@ -72,7 +71,7 @@ async def write(fd: int, data: bytes) -> None:
     await _in_thread(work)
 
 
-async def _in_thread(work: Callable[[], T]) -> T:
+async def _in_thread[T](work: Callable[[], T]) -> T:
     """Run `work` in a daemon thread, because the process must be able to exit while `work` is blocked."""
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()  # a running future cannot be cancelled, so the thread can always set it

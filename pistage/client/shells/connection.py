@@ -44,7 +44,7 @@ class ShellConnection:
         try:
             async with asyncio.timeout(limits.SHELL_SILENCE_S):
                 message = await self._socket.receive()
-        except (TimeoutError, OSError):
+        except TimeoutError, OSError:
             raise self._lost from None
         if message.type is not aiohttp.WSMsgType.BINARY:
             raise self._lost

@@ -67,7 +67,7 @@ class ShellSession:
         """Resize the command's terminal."""
         await self._line.send(ShellFrame(ShellOrder.RESIZE, b"%d %d" % (rows, columns)))
 
-    async def output(self) -> AsyncGenerator[tuple[int, bytes], None]:
+    async def output(self) -> AsyncGenerator[tuple[int, bytes]]:
         """Yield (stream, data) until the command exits, where stream is 1 for stdout or 2 for stderr.
 
         Raises PistageError if the session ends in any other way.

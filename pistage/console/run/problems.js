@@ -14,7 +14,7 @@ import { reportsOf } from './reports.js'
 /**
  * @typedef {{task: string, step: string?, severity: 'error' | 'warning' | 'notice', message: string, title: string,
  *   file: string?, line: number?, test: string?, url: string?, same_as?: number,
- *   default_branch?: {state: keyof ON_BRANCH, branch: string}}} Problem As in the API.
+ *   default_branch?: {state: keyof typeof ON_BRANCH, branch: string}}} Problem As in the API.
  * @typedef {{task: string, step: string?, reason: string, may_fail: boolean, has_errors: boolean}} FailedTask
  * @typedef {{problems: Problem[], reproduce: string[]}} Failure What `why` says about a failed task.
  * @typedef {{id: string, name: string, finished_at: string?, tasks: object[]}} Run

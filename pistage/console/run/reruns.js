@@ -12,7 +12,7 @@ import { HOLD_S } from './holds.js'
 
 /**
  * @typedef {import('./types.js').Task & {may_fail?: boolean}} Task
- * @typedef {{id: string, state: string, tasks: Task[], git: import('./git.js').Git?, errors?: unknown[], retry_obstacle?: keyof OBSTACLES}} Run
+ * @typedef {{id: string, state: string, tasks: Task[], git: import('./git.js').Git?, errors?: unknown[], retry_obstacle?: keyof typeof OBSTACLES}} Run
  * @typedef {{failed?: boolean, from?: string, hold_s?: number}} RetryBody
  * @typedef {{key: string, label: unknown, about: string, body?: RetryBody, href?: string}} Rerun A retry, or a link to a form.
  * @typedef {{retry: (run: Run, body?: RetryBody) => void}} Actions

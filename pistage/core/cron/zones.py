@@ -26,7 +26,7 @@ def zone_named(name: str) -> ZoneInfo:
     try:
         if len(name) < _NAME_CHARS_MAX and _NAME.fullmatch(name) and not _NOT_ZONES.fullmatch(name):
             return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         pass
     raise CronError(
         f"there is no time zone '{name[:_NAME_CHARS_MAX]}'",

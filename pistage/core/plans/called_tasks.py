@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.core.plans.plan import Network, Task, Volume
 from pistage.core.plans.runtime_expressions import LateText
@@ -23,7 +23,6 @@ from pistage.core.values.parameters import loads
 from pistage.value import replace
 
 TEMPLATE_LABEL: Final = "*"
-S = TypeVar("S", Volume, Network)
 
 
 def renamed(task: Task, rename: Callable[[str], str], change: Callable[[LateText], LateText]) -> Task:
@@ -49,7 +48,7 @@ def written_in(call: str, text: LateText, *, reads_item: bool = False) -> LateTe
     return replace(text, call=call, reads_item=reads_item, late=inner)
 
 
-def private_to(call: str, storage: S) -> S:
+def private_to[S: (Volume, Network)](call: str, storage: S) -> S:
     """Return a volume or network with the name that it has in `call`. External ones are shared by all calls."""
     if storage.is_external or not call:
         return storage

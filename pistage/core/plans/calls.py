@@ -11,12 +11,11 @@ its members. The state machine ignores these added edges, and follows only those
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterator, Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from pistage.core.field_versions import Since
 from pistage.value import Frozen, field
 
-K = TypeVar("K")
 #: The outputs or artifacts that a call offers to its caller. Each key is the name that the caller reads. Its value is
 #: a pair: the member that produces the output or artifact, and the name that it has in that member.
 Exports = Mapping[str, tuple[str, str]]
@@ -54,7 +53,7 @@ def free_name(name: str, taken: Container[str], endings: Collection[str] = ("",)
     return free
 
 
-def calls_around(task: K, callers: Mapping[K, K | None]) -> Iterator[K]:
+def calls_around[K](task: K, callers: Mapping[K, K | None]) -> Iterator[K]:
     """Yield the calls that contain a task, innermost first. `callers` maps each task to its call."""
     call = callers.get(task)
     while call is not None:
@@ -62,6 +61,6 @@ def calls_around(task: K, callers: Mapping[K, K | None]) -> Iterator[K]:
         call = callers.get(call)
 
 
-def tasks_within(calls: Collection[K], callers: Mapping[K, K | None]) -> set[K]:
+def tasks_within[K](calls: Collection[K], callers: Mapping[K, K | None]) -> set[K]:
     """Return the tasks that any of `calls` contains, at any depth."""
     return {task for task in callers if any(call in calls for call in calls_around(task, callers))}

@@ -35,7 +35,7 @@ def _decode_commit_fields(payload: bytes) -> Any:
     try:
         pruned = prune(payload, paths)
         return json.loads(pruned) if len(pruned) <= limits.WEBHOOK_COMMITS_BYTES_MAX else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

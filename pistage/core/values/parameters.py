@@ -52,7 +52,7 @@ def loads(text: str | bytes, *, has_constants: bool = True) -> Any:
         )
     except NoTextError as error:
         raise UnreadableError("bad-encoding", f"it {error.message}", error.hint, SourcePosition()) from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return value_of(read_json(decoded))  # this parser is more lenient, and reports the position of an error
 
 

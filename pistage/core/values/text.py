@@ -139,7 +139,7 @@ def _decoded_as_declared(data: bytes) -> str | None:
         return None
     try:
         text = data.decode(declared["name"].decode())
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         return None
     if not text:
         return None

@@ -59,7 +59,7 @@ def tree_of(source: str) -> Tree:
     try:
         tree = _binary(tokens, 0)
         _expect(tokens, _END)
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         raise NotConvertedError(f"the expression {shortened(source)} cannot be read") from None
     return tree
 

@@ -129,7 +129,7 @@ def kaniko_build(lines: Sequence[str], template: Callable[[str], str]) -> Draft 
         if program != "/kaniko/executor":
             return None
         build = _build_from_options(words, template)
-    except (ValueError, NotConvertedError):
+    except ValueError, NotConvertedError:
         return None
     if build is None or not _is_same_as_kaniko(build):
         return None

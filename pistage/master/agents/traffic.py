@@ -425,7 +425,7 @@ class _EventAdapter:
             return event
         try:
             omissions = await check.omissions_of(await access.files_of(self._session.agent_id, event.attempt_id))
-        except (PistageError, ValueError):
+        except PistageError, ValueError:
             omissions = ["would omit any links that point outside an artifact"]
         if await access.has_reusable_artifacts(event.attempt_id):
             omissions.append("may omit links from the task's artifacts, which are therefore not reused")

@@ -202,7 +202,7 @@ async def fetch_from_master(context: Masters, request: web.Request, url: str) ->
             await _send(context, request, url, b"", left_out=left_out) as answer,
         ):
             return await answer.json() if answer.status == 200 else None
-    except (aiohttp.ClientError, TimeoutError, ValueError):
+    except aiohttp.ClientError, TimeoutError, ValueError:
         return None
 
 

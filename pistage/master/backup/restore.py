@@ -323,7 +323,7 @@ class RestoredContents:
         try:
             root = self._bring_block(bytes.fromhex(bundle))
             digests = [] if root is None else copies.blocks_of(root)
-        except (ValueError, PistageError):
+        except ValueError, PistageError:
             root = None
         if root is None:
             return "its index is missing"

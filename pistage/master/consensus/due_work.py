@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from pistage.background import wait_at_most
 from pistage.core.machine import Outcome
@@ -16,7 +16,6 @@ from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 
 log = logging.getLogger(__name__)
-K = TypeVar("K")
 
 _CHECK_EVERY_S: Final = 5.0  # a fallback, since every relevant change also wakes the loop
 _RETRY_S: Final = 0.5
@@ -60,7 +59,7 @@ class DueWork:
                 await wait_at_most(self._has_new, min(self.due_in_s or _CHECK_EVERY_S, _CHECK_EVERY_S))
 
 
-class DueWorkers(Generic[K]):
+class DueWorkers[K]:
     """Runs background work in one asyncio task per key, such as a run or an environment, so that slow work for one key
     does not delay the others.
 

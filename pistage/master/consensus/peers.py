@@ -438,7 +438,7 @@ class _Link:
                     raw = self._queue.popleft()
                     self._queued_bytes -= len(raw)
                     await stream.send_bytes(raw)
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return
 
     async def _receive_clock_answers(self, stream: aiohttp.ClientWebSocketResponse) -> None:

@@ -21,7 +21,7 @@ from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pistage import raft
 from pistage.background import run_in_thread
@@ -39,7 +39,6 @@ from pistage.master.state.layout import MasterPath, state_path
 from pistage.master.state.progress import ProgressLog
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 _FETCH_RETRY_S = 1.0
 _UPKEEP_EVERY_S = 1.0
@@ -297,7 +296,7 @@ class StateUpkeep:
         await asyncio.to_thread(shutil.rmtree, former.path.parent, ignore_errors=True)
 
 
-async def _cancel_on_event(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T | None:
+async def _cancel_on_event[T](event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T | None:
     """Return the result of `work`, or cancel it and return None as soon as `event` is set."""
     try:
         async with asyncio.TaskGroup() as group:

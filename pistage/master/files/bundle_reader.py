@@ -104,7 +104,7 @@ class BundleReader:
         """
         await self._blocks.refuse_unless_there([block.digest for block in (*root.contents, *root.entries)])
 
-    async def contents(self, root: BundleRoot, start: int, end: int) -> AsyncGenerator[memoryview, None]:
+    async def contents(self, root: BundleRoot, start: int, end: int) -> AsyncGenerator[memoryview]:
         """Yield a byte range of the files in a bundle (one artifact or cache).
 
         `start` and `end` are offsets into the concatenated content of all its files. The caller must close the

@@ -204,7 +204,7 @@ class BundleTracker:
         try:
             root = bytes.fromhex(name)
             digests = blocks_in(root, self._files.read(root) or b"")
-        except (ValueError, PistageError):  # the name is no digest, or the root is missing or invalid
+        except ValueError, PistageError:  # the name is no digest, or the root is missing or invalid
             return None
         return None if self._missing_blocks(digests) else digests
 

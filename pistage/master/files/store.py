@@ -8,7 +8,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from pistage import raft
 from pistage.background import finish_even_if_cancelled
@@ -20,7 +20,6 @@ from pistage.master.files.placement import COPIES, belongs_to, placement_of
 from pistage.wire.block_compression import plain_block
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 _THREADS: Final = 4  # threads for reading, hashing, writing and syncing
 _ASKED_AT_ONCE: Final = 1_000  # blocks checked in one thread call
@@ -258,7 +257,7 @@ class BlockStore:
     def _is_away(self, node_id: str) -> bool:
         return self._away_until.get(node_id, 0.0) > time.monotonic()
 
-    async def _await_master(self, node_id: str, call: Awaitable[T]) -> T:
+    async def _await_master[T](self, node_id: str, call: Awaitable[T]) -> T:
         """Await a call to another master. If it does not respond, mark it as away for `_AWAY_S` seconds."""
         try:
             return await call
@@ -294,7 +293,7 @@ class BlockStore:
         """Return the digests of the blocks that are on this master, without changing their timestamps."""
         return await self.run(self._files.present, digests)
 
-    async def run(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def run[T](self, work: Callable[..., T], *arguments: Any) -> T:
         """Call the blocking function `work` in one of this store's worker threads, and return its result.
 
         If the caller is cancelled, the cancellation takes effect only after `work` has finished.

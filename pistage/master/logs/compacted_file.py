@@ -349,7 +349,7 @@ def _parse_stub(path: Path, body: bytes) -> tuple[_ArchiveLocation, bytes]:
         url = body[_NAMES.size : name_at].decode()
         name = body[name_at:directory_at].decode()
         return _ArchiveLocation(url, name), body[directory_at:]
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         raise _damaged(path, "it does not name an object in an archive") from None
 
 

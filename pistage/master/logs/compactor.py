@@ -33,7 +33,6 @@ from enum import StrEnum
 from itertools import groupby
 from pathlib import Path
 from sqlite3 import Row
-from typing import TypeVar
 
 from pistage import wire
 from pistage.background import wait_at_most
@@ -65,7 +64,6 @@ _ATTEMPTS_AT_ONCE = 64  # the steps of a run's attempts are read from the state 
 _ROWS_AT_ONCE = 500
 _CHECK_EVERY_S = 60.0  # the longest wait between two checks of the queue
 _TURN_S = 0.02  # work for this long, then pause for the same time
-T = TypeVar("T")
 
 
 class CompactionOutcome(StrEnum):
@@ -463,7 +461,7 @@ class _Compressor:
             self._damaged_runs[attempt.id] = attempt.run_id
             log.error("%s", what)
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, work)
         except _StoppingError:

@@ -28,7 +28,7 @@ _MEMBER: Final = re.compile(r"index|[0-9a-z]{26}(\.sealed|\.stub|/\d+\.[12])")
 _KEEPALIVE_BLOCKS = 64  # blocks transcoded between two keep-alive entries; see `_transcoded`
 
 
-def pack_run(directory: Path, count: int, codec: Codec | None = None) -> Generator[bytes, None, None]:
+def pack_run(directory: Path, count: int, codec: Codec | None = None) -> Generator[bytes]:
     """Stream a run's logs as a tar archive, with the first `count` index records and their log data.
 
     Each iteration does blocking I/O, and the caller must close the generator. The archive has all the data of these

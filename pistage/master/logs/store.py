@@ -19,7 +19,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequ
 from concurrent.futures import ThreadPoolExecutor
 from itertools import groupby, islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pistage.background import fail_future
 from pistage.core import ids
@@ -40,7 +40,6 @@ _QUEUE_FRAMES = 256  # At most 64 MiB. When the queue is full, sessions wait, an
 _BATCH_FRAMES = 64
 _LISTED_AT_ONCE = 500
 _REMOVED = ".removed"  # suffix of a directory that is being deleted
-T = TypeVar("T")
 
 
 class OutputStore:
@@ -319,7 +318,7 @@ class OutputStore:
 
         await asyncio.to_thread(finish)
 
-    async def run_ids(self) -> AsyncGenerator[list[str], None]:
+    async def run_ids(self) -> AsyncGenerator[list[str]]:
         """Yield the ids of all runs with logs on this master, in pages and in no particular order."""
         names = _run_ids_in(self.directory)
         while page := await asyncio.to_thread(lambda: list(islice(names, _LISTED_AT_ONCE))):
@@ -331,7 +330,7 @@ class OutputStore:
         self._thread.shutdown()
         run_index.close_compacted(self.directory)
 
-    async def _run_job(self, work: Callable[[], T]) -> T:
+    async def _run_job[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the writer thread, after everything that is already queued, and return its result."""
         job = _QueuedJob(work, asyncio.get_running_loop().create_future())
         await self._queue.put(job)

@@ -24,7 +24,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from pistage import platforms
 from pistage.core import ids, limits
@@ -58,7 +57,6 @@ _SYNCS_AT_ONCE = 16
 # could add gaps forever.
 _GAPS_MAX = 65_536
 _TAILS_MIN = 64  # streams per run whose last bytes are stored after a size limit, however low the run's limit is
-T = TypeVar("T")  # unused, but a released name
 
 
 class AppendResult(Frozen, kw_only=False, not_compared="count"):

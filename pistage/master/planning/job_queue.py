@@ -11,12 +11,10 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from pistage.core import limits
 from pistage.value import Frozen
-
-T = TypeVar("T")
 
 _THREADS: Final = 2  # planning is CPU-bound, and takes at most a fraction of a second per file
 _SMALL_BYTES: Final = 16 * limits.KIB  # a file this small is planned in milliseconds, unless its templates expand a lot
@@ -71,7 +69,7 @@ class PlanningQueue:
         self._jobs: deque[PlanningJob] = deque()
         self._busy_threads = 0
 
-    async def submit(self, work: Callable[[OpenState], T], *, size: int) -> T:
+    async def submit[T](self, work: Callable[[OpenState], T], *, size: int) -> T:
         """Run `work` in a worker thread, and return its result. `size` is the length of the text to be planned."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._jobs.append(PlanningJob(work=work, future=future, is_small=size <= _SMALL_BYTES))

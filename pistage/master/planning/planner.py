@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.requests.runs import RemoteSubmissionBody, SubmissionBody, UploadedTreeBody, WorkingTreeBody
@@ -79,7 +79,6 @@ from pistage.validation import InvalidValueError
 from pistage.value import Frozen, field, replace
 from pistage.wire import now_ms
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 _NAMES_MAX = 1_000  # action names to search for a "did you mean" suggestion
@@ -489,7 +488,9 @@ class Planner:
             project, lambda actions: form_schema(_text_of(submission, actions)), size=len(submission.text)
         )
 
-    async def _with_calls(self, project: str, submission: Submission, work: Callable[[Actions], T], *, size: int) -> T:
+    async def _with_calls[T](
+        self, project: str, submission: Submission, work: Callable[[Actions], T], *, size: int
+    ) -> T:
         """Run the planning function `work` in a thread, and fetch the files of other repositories that it needs.
 
         A pipeline can call a file at a branch or tag of another repository. A thread must not wait for Git, so `work`
@@ -601,7 +602,7 @@ class Planner:
         if self._secret_keeper is not None:
             await self._secret_keeper.keep(project, values, owner)
 
-    async def _with_actions(
+    async def _with_actions[T](
         self, project: str, work: Callable[[Catalogue], T], *, size: int = 0, is_for_stranger: bool = False
     ) -> T:
         """Queue `work` for a worker thread, which calls it with the project's actions, and return its result.

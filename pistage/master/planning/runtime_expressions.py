@@ -188,7 +188,7 @@ def groups_read(spec: str) -> list[str]:
         paths = (path for expression in task.late for path in paths_read_by(expression.text))
         # The path of `.needs.build.outputs` starts with NEEDS and "build".
         return sorted({path[1] for path in paths if path[0] == NEEDS})
-    except (PistageError, TemplateError):
+    except PistageError, TemplateError:
         return []  # evaluating the task reports the error
 
 

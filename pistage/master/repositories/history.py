@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.errors import Code, PistageError
@@ -18,7 +18,6 @@ from pistage.master.repositories.mirror import FETCH_S, MasterMirror
 from pistage.master.repositories.polling import PollContext
 from pistage.wire.git import GitRemote
 
-T = TypeVar("T")
 #: A deadline for a query that may also wait for the mirror's lock. It allows for one fetch and one Git command.
 QUERY_S: Final = FETCH_S + COMMAND_S
 # Git's errors for a missing commit, in protocol 2 and earlier.
@@ -82,7 +81,7 @@ class CommitHistory:
         with self._parts.mirror_space.reading(self._repository.id):
             return await mirror.changed_paths(since, commit, from_merge_base=False) if await mirror.has(since) else None
 
-    async def _read(self, read: Callable[[MasterMirror], Awaitable[T]], *needed: str) -> T:
+    async def _read[T](self, read: Callable[[MasterMirror], Awaitable[T]], *needed: str) -> T:
         """Call `read` on the local clone of the repository, fetching the commits in `needed` only if necessary.
 
         The first try neither locks the clone nor contacts the Git server. If it fails, the commits are fetched and

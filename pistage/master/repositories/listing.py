@@ -50,14 +50,14 @@ class HeadLister:
                 if answer.status != 200:
                     raise _refusal(answer.status)
                 return await _read(answer)
-        except (aiohttp.ClientConnectorCertificateError, aiohttp.ClientSSLError):
+        except aiohttp.ClientConnectorCertificateError, aiohttp.ClientSSLError:
             hint = "give its CA certificate when you add it"
             raise PistageError(
                 Code.UNAVAILABLE, "its server's TLS certificate could not be verified", hint=hint
             ) from None
         except TimeoutError:
             raise PistageError(Code.UNAVAILABLE, "its server did not answer in time") from None
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             raise PistageError(Code.UNAVAILABLE, "its server cannot be reached") from None
 
 

@@ -20,7 +20,7 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
 from enum import IntEnum, auto
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from pistage.background import fail_future, running, wait_at_most
 from pistage.core import limits
@@ -39,9 +39,8 @@ from pistage.master.repositories.status_poster import StatusPoster
 from pistage.value import Frozen, field
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 #: A callback that reads from a mirror. The mirror is locked during the call, so no poll changes it.
-Read = Callable[[CommitReader], Awaitable[T]]
+type Read[T] = Callable[[CommitReader], Awaitable[T]]
 
 _LOOKS_AT_ONCE: Final = 8
 _WITHOUT_POLL_S: Final = 300.0  # fallback poll interval, because a webhook delivery may be lost
@@ -166,7 +165,7 @@ class Watch:
         self._request_poll(_Urgency.REQUEST)
         return answer
 
-    async def read(self, read: Read[T], *, is_viewer: bool) -> T:
+    async def read[T](self, read: Read[T], *, is_viewer: bool) -> T:
         """Poll the repository, then return the data that the callback `read` gets from its current commits.
 
         Set `is_viewer` for a request that only displays data. Such requests are served one at a time, and reuse a
@@ -231,7 +230,7 @@ class Watch:
             _fail(self._pending_reads, watch_is_gone())
             self._reporter.unfollow_runs()
 
-    async def _view(self, read: Read[T]) -> T:
+    async def _view[T](self, read: Read[T]) -> T:
         """Serve a read-only request from the recent poll if that has not expired, or else from a new poll."""
         async with self._viewer_lock:  # so that a push waits for at most one read-only request
             async with self._poller.mirror_lock(self._repository):
@@ -574,7 +573,7 @@ def _common_sender(deliveries: Iterable[_Delivery]) -> str:
     return senders.pop() if len(senders) == 1 else ""
 
 
-async def _answer(future: asyncio.Future[T], reading: Awaitable[T]) -> None:
+async def _answer[T](future: asyncio.Future[T], reading: Awaitable[T]) -> None:
     """Await `reading`, a read from a Git repository, and pass its result or error to `future`.
 
     A failed read is reported only through that future. It is not recorded as a problem of the repository.

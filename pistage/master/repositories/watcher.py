@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from contextlib import aclosing, suppress
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from pistage.background import run_in_thread, running, wait_at_most
@@ -25,7 +25,6 @@ from pistage.master.repositories.watch import REFRESH_S, Read, ServerSlots, Watc
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.value import Mutable, field
 
-T = TypeVar("T")
 _SWEEP_EVERY_S: Final = 3_600.0
 _MEASURE_EVERY_S: Final = 0.25
 
@@ -85,7 +84,7 @@ class Watcher:
         """
         return await self.read_now(repository_id, CommitReader.read_default_branch)
 
-    async def read_now(self, repository_id: str, read: Read[T], *, is_viewer: bool = False) -> T:
+    async def read_now[T](self, repository_id: str, read: Read[T], *, is_viewer: bool = False) -> T:
         """Poll a repository, then return the data that the callback `read` gets from its current commits.
 
         Call this on the leader. Raises PistageError if the poll or the callback fails.

@@ -64,7 +64,7 @@ def read_cluster_keys(path: Path) -> tuple[ClusterKey, ...]:
     for number, line in enumerate(lines, 1):
         try:
             secret = base64.b64decode(line, validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             secret = b""
         if len(secret) != _KEY_BYTES:
             raise _unusable(path, f"has no key in line {number}; expected {_KEY_BYTES} bytes in base64")

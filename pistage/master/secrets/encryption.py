@@ -33,7 +33,7 @@ def unseal(key: bytes, sealed: str, *about: str | int) -> bytes:
     try:
         packed = base64.b64decode(sealed, validate=True)
         return AESGCM(key).decrypt(packed[:_NONCE_BYTES], packed[_NONCE_BYTES:], _associated_data(about))
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise PistageError(
             Code.STORAGE, "a value cannot be decrypted: it is damaged, or was encrypted with another key"
         ) from None

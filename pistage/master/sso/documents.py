@@ -6,7 +6,7 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final
 
 from msgspec import Meta
 
@@ -16,8 +16,6 @@ from pistage.value import Hidden
 
 _PAUSE_S: Final = 1.0  # minimum interval between fetches of a document; callers that need a newer copy wait
 _KEYS_MAX: Final = 100
-
-Content = TypeVar("Content")
 
 
 class ProviderMetadata(Model):
@@ -45,7 +43,7 @@ class ProviderTokens(Model):
     access_token: Hidden[Annotated[str, Meta(pattern=r"^[ -~]+$")]]
 
 
-class CachedDocument(Generic[Content]):
+class CachedDocument[Content]:
     """A cached copy of one of the provider's documents. Concurrent callers share one request, including its failure."""
 
     def __init__(self, fetch: Callable[[], Awaitable[Content]]) -> None:

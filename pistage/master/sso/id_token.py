@@ -81,7 +81,7 @@ def _keys_for(header: Mapping[str, Any], keys: Sequence[Mapping[str, Any]]) -> I
         if is_named and is_for_signatures and has_same_algorithm:
             try:
                 yield jwt.PyJWK(dict(key), algorithm)
-            except (jwt.PyJWTError, ValueError, TypeError):  # unsupported or malformed key (RFC 7517, section 5)
+            except jwt.PyJWTError, ValueError, TypeError:  # unsupported or malformed key (RFC 7517, section 5)
                 continue
 
 

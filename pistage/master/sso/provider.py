@@ -7,7 +7,7 @@ import ssl
 import time
 from base64 import b64encode
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote
 
 import aiohttp
@@ -36,8 +36,6 @@ _KEPT_S: Final = 600.0  # cache lifetime, which bounds how long a revoked key is
 _BASIC = "client_secret_basic"
 _POST = "client_secret_post"
 _OUTAGE_HINT: Final = "try again later; existing logins and tokens continue to work"
-
-Answer = TypeVar("Answer")
 
 
 class StoredClient(Frozen):
@@ -232,7 +230,7 @@ class IdentityProvider:
                 )
         return found
 
-    async def _ask(
+    async def _ask[Answer](
         self,
         kind: type[Answer],
         what: str,

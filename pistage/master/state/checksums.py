@@ -229,7 +229,7 @@ class PageChecksums:
         """
         try:
             is_done = self.checkpoint(db, mark)
-        except (OSError, sqlite3.OperationalError):  # a full disk
+        except OSError, sqlite3.OperationalError:  # a full disk
             is_done = False
         if is_done:
             db.sums_path = None

@@ -147,7 +147,7 @@ class Snapshots:
         """Run `expand_in_batches` to its end, and return whether it has written `to`."""
         return sum(self.expand_in_batches(index, to)) > 0
 
-    def expand_in_batches(self, index: int, to: Path) -> Generator[int, None, None]:
+    def expand_in_batches(self, index: int, to: Path) -> Generator[int]:
         """Copy the snapshot at `index` to `to`, and uncompact the runs with logs or artifacts. Iterate in a thread.
 
         The details of old runs are stored compressed ("compacted"), and clients of earlier releases cannot read them.

@@ -200,5 +200,5 @@ class RecordedKeyFingerprints:
     def _load(self) -> list[str]:
         try:
             return self._file.read_text(encoding="ascii").split()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return []

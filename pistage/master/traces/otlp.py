@@ -136,7 +136,7 @@ async def _answer_of(response: aiohttp.ClientResponse) -> _Answer:
         while piece := await response.content.read(limits.NOTICE_ANSWER_BYTES_MAX - len(body)):
             body += piece
         return msgspec.json.decode(body, type=_Answer, strict=False)  # 64-bit numbers are encoded as strings
-    except (aiohttp.ClientError, OSError, ValueError, RecursionError, msgspec.DecodeError):
+    except aiohttp.ClientError, OSError, ValueError, RecursionError, msgspec.DecodeError:
         return _Answer()
 
 

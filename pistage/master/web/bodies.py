@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from aiohttp import web
 
 from pistage.api_types.requests.common import Body
@@ -14,10 +12,8 @@ from pistage.errors import Code, PistageError, closest_match
 from pistage.master.web import http
 from pistage.validation import InvalidValueError, Model
 
-T = TypeVar("T", bound=Body)
 
-
-async def read(request: web.Request, kind: type[T], *, expected: str) -> T:
+async def read[T: Body](request: web.Request, kind: type[T], *, expected: str) -> T:
     """Read and validate the body of a request. An empty body is treated as `{}`.
 
     Raises PistageError `invalid`, naming the invalid key.
@@ -25,7 +21,7 @@ async def read(request: web.Request, kind: type[T], *, expected: str) -> T:
     return parse(await http.read_body(request, bytes_max=limits.MIB), kind, expected=expected)
 
 
-def parse(body: bytes, kind: type[T], *, expected: str) -> T:
+def parse[T: Body](body: bytes, kind: type[T], *, expected: str) -> T:
     """Parse and validate a body that has already been read."""
     try:
         return kind.model_validate(loads(body) if body.strip() else {})

@@ -176,7 +176,7 @@ def error_in(body: bytes) -> PistageError:
     """Parse another master's error response into a PistageError."""
     try:
         return PistageError.from_problem(json.loads(body))
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return PistageError(Code.UNAVAILABLE, f"unexpected response {body[:200]!r}")
 
 

@@ -76,7 +76,7 @@ class MixedServer:
         for _ in range(limits.CONNECTIONS_WAITING):
             try:
                 connection, _address = listener.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 log.error("cannot accept connections; will retry: %s", error.strerror)
@@ -105,7 +105,7 @@ class MixedServer:
         """Peek at a connection's first byte, and start to serve the connection with or without TLS."""
         try:
             first = connection.recv(1, socket.MSG_PEEK)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             first = b""

@@ -277,7 +277,7 @@ def retry_after_ms(response: aiohttp.ClientResponse) -> int | None:
         return min(int(text) * 1000, limits.NOTICE_RETRY_AFTER_MAX_MS)
     try:
         at = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     at = at if at.tzinfo is not None else at.replace(tzinfo=UTC)
     return min(max(0, round(at.timestamp() * 1000) - wire.now_ms()), limits.NOTICE_RETRY_AFTER_MAX_MS)

@@ -16,7 +16,7 @@ from tests.support.cli import patch_detector
 
 
 @contextmanager
-def watched(report: Path, *argv: str) -> Iterator["subprocess.Popen[str]"]:
+def watched(report: Path, *argv: str) -> Iterator[subprocess.Popen[str]]:
     """Run the program during the block, then stop it and check its report."""
     environ = {"PATH": os.environ["PATH"], "HOME": str(report.parent), "PISTAGE_DATA_DIR": f"{report}.data"}
     command = [sys.executable, "-P", patch_detector.__file__, str(report), *argv]

@@ -15,13 +15,11 @@ from tests.support.master import expected_logs
 from tests.support.master.fakes import TOKEN, a_master, an_agent
 
 
-async def collected(stream: AsyncGenerator[Any, None]) -> list[Any]:
+async def collected(stream: AsyncGenerator[Any]) -> list[Any]:
     return [value async for value in stream]
 
 
-def readings(
-    client: Client, run_id: str, chance: random.Random, *, is_followed: bool
-) -> list[AsyncGenerator[Any, None]]:
+def readings(client: Client, run_id: str, chance: random.Random, *, is_followed: bool) -> list[AsyncGenerator[Any]]:
     """Return one reader for every way of reading logs, with parameters drawn from `chance`."""
     out = client.output(run_id)
     some = Selection(task=chance.choice([None, *expected_logs.TASKS]), stream=chance.choice([None, "stdout"]))
@@ -93,7 +91,7 @@ async def test_followed_logs_are_exact_over_a_breaking_connection(tmp_path: Path
             line.cuts = [chance.randrange(200, 9000) for _ in range(40)]
             tails = [chance.randrange(8) for _ in range(2)]
             out = client.output(run.id)
-            followed: list[AsyncGenerator[Any, None]] = [
+            followed: list[AsyncGenerator[Any]] = [
                 out.follow_bytes(Selection()),
                 out.follow_pieces(Selection()),
                 out.follow_lines(Selection()),

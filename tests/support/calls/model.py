@@ -17,12 +17,12 @@ def digest(*parts: object) -> str:
 @dataclass
 class ModelTask:
     name: str
-    needs: list["ModelTask"]
+    needs: list[ModelTask]
     when: str  # a keyword, "planned off", or "late off"
     may_fail: bool
     matrix: str  # "", "written" or "late"
     max_parallel: int
-    callee: list["ModelTask"] | None
+    callee: list[ModelTask] | None
 
     @property
     def export(self) -> str:

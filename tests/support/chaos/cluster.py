@@ -202,7 +202,7 @@ class Group:
                 if response.status >= 300:
                     return None
                 return await (response.json() if "json" in response.content_type else response.text())
-        except (aiohttp.ClientError, OSError, TimeoutError):
+        except aiohttp.ClientError, OSError, TimeoutError:
             return None
 
     async def status(self, name: str) -> dict[str, Any] | None:

@@ -16,7 +16,7 @@ _SETTINGS = {"validate": True, "hover": True, "schemaStore": {"enable": False}, 
 class Editor:
     """The client's end of a connection to a language server."""
 
-    def __init__(self, process: "subprocess.Popen[bytes]") -> None:
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
         self._send(id=0, method="initialize", params={"capabilities": {"workspace": {"configuration": True}}})
         self._receive(id=0)

@@ -84,7 +84,7 @@ class Asking:
         try:
             async with self.session.get(self.masters.urls[name] + "/api/v1/cluster") as response:
                 return dict(await response.json()) if response.status == 200 else None
-        except (aiohttp.ClientError, ConnectionError, TimeoutError):
+        except aiohttp.ClientError, ConnectionError, TimeoutError:
             return None
 
     async def leader(self) -> str:

@@ -124,7 +124,7 @@ async def until(condition: Callable[[], Any], timeout_s: float = 300.0) -> Any:
                 result = condition()
                 if asyncio.iscoroutine(result):
                     result = await result
-            except (aiohttp.ClientError, ConnectionError, TimeoutError):
+            except aiohttp.ClientError, ConnectionError, TimeoutError:
                 result = None
             if result:
                 return result

@@ -22,7 +22,7 @@ class GiteaSite:
         self.gitea, self.url, self.body = gitea, gitea.url, {"kind": "gitea", "url": gitea.url, "token": token}
 
     @staticmethod
-    async def at(gitea: Gitea) -> "GiteaSite":
+    async def at(gitea: Gitea) -> GiteaSite:
         await gitea.add_organization("shop")
         for name in ("bot", "bob"):
             await gitea.add_user(name)

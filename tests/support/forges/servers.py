@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 import aiohttp
@@ -19,12 +19,11 @@ from tests.support.forges.site import FakeForge, Site
 from tests.support.master.fakes import Api, a_master
 from tests.support.ports import free_port
 
-Fake = TypeVar("Fake", bound=FakeForge)
 CI = "name: CI\non: {push: [main], pull_request: true}\nimage: busybox\nrun: echo hello\n"
 
 
 @asynccontextmanager
-async def a_forge(
+async def a_forge[Fake: FakeForge](
     kind: type[Fake], root: Path, *, host: str = "127.0.0.1", port: int = 0, **server: Any
 ) -> AsyncIterator[Fake]:
     """Serve a fake provider on loopback. `server` may contain `ssl`."""

@@ -68,7 +68,7 @@ class Pull:
     branch: str
     commit: str
     head_id: int | None  # id of the source repository
-    merge: "Moved | None" = None
+    merge: Moved | None = None
     is_closed: bool = False
     base: str = "main"
     title: str = ""

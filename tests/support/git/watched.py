@@ -100,7 +100,7 @@ class FakeForge:
     async def remote_of(self, repository: StoredRepository) -> GitRemote:
         return self.remote
 
-    async def at_forge(self, repository: StoredRepository) -> "FakeForge":
+    async def at_forge(self, repository: StoredRepository) -> FakeForge:
         return self
 
 

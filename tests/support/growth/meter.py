@@ -80,7 +80,7 @@ class Meter:
         self._tallies.clear()
         return costs
 
-    def tally_of(self, unit: str, operation: str) -> "_Tally | None":
+    def tally_of(self, unit: str, operation: str) -> _Tally | None:
         """Return the count for an operation of the caller, or None outside a phase."""
         if not self._phase:
             return None

@@ -55,7 +55,7 @@ class Ended:
             assert answer.status == 200
             return (await answer.read()).decode()
 
-    async def retry(self, **body: object) -> "Ended":
+    async def retry(self, **body: object) -> Ended:
         return await started(self.api, f"{self.path}/retry", body)
 
 

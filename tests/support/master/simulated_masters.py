@@ -49,7 +49,7 @@ class Master:
 
     service: Service
 
-    def __init__(self, group: "Group") -> None:
+    def __init__(self, group: Group) -> None:
         self.group = group
         self.listeners: list[Callable[[Outcome], None]] = []
         self.task: asyncio.Task[None] | None = None
@@ -73,7 +73,7 @@ class Master:
         return machine.command_version(self.group.db)
 
     @property
-    def reader(self) -> "Master":
+    def reader(self) -> Master:
         return self
 
     @asynccontextmanager

@@ -121,7 +121,7 @@ def _descendants(node: ast.AST, parent: ast.AST, statement: ast.stmt, *, is_in_f
             is_in_function |= isinstance(parent, ast.FunctionDef | ast.AsyncFunctionDef)
     if isinstance(node, ast.expr | ast.stmt):
         yield node, parent, statement, is_in_function
-    if not isinstance(node, ast.JoinedStr):  # Python 3.11 has no reliable positions inside an f-string
+    if not isinstance(node, ast.JoinedStr):  # f-strings are not mutated
         for child in ast.iter_child_nodes(node):
             yield from _descendants(child, node, statement, is_in_function=is_in_function)
 

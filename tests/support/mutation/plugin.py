@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from itertools import zip_longest
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import coverage
 import pytest
@@ -22,7 +22,6 @@ import pytest
 from tests.support.mutation.operators import SourceEdit
 from tests.support.mutation.patching import LoadedModule, cache_clearers
 
-T = TypeVar("T")
 _UNMUTATED_TIMEOUT_S: Final = 900
 _SLOWDOWN_MAX: Final = 3
 _MEMORY_BYTES_MAX: Final = 2 << 30  # a mutant may allocate in an endless loop
@@ -176,7 +175,7 @@ class _MutationRun:
         return not self._failure
 
 
-def _in_child(work: Callable[[], T]) -> T | MutantVerdict:
+def _in_child[T](work: Callable[[], T]) -> T | MutantVerdict:
     """Return the result of `work` in a forked process, or else how it died. Kill the processes that it left."""
     receiver, sender = multiprocessing.Pipe(duplex=False)
 

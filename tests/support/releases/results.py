@@ -28,7 +28,7 @@ class DevServer:
         }
 
     @contextmanager
-    def running(self) -> Iterator["DevServer"]:
+    def running(self) -> Iterator[DevServer]:
         words = ["dev", "--listen", "127.0.0.1:0", "--runtime", "docker"]
         with (log := self._home / "dev.log").open("wb") as output:
             process = program.start(words, self._environ, output, program=self._command)

@@ -106,10 +106,10 @@ _JOBS: Final = (
     ),
     Job(
         name="packaging",
-        summary="the executable, the wheel, the supervisor, the workflows, the oldest libraries and the newest Python",
+        summary="the executable, the wheel, the supervisor and the workflows",
         paths=_ANY,
         provides=("root", "engine", "executable", "package_index", "actionlint", "shellcheck"),
-        commands=("scripts/supervisor --check", "scripts/newest-python"),
+        commands=("scripts/supervisor --check",),
         workers_per_cpu=1,
     ),
     Job(

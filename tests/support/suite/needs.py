@@ -4,7 +4,6 @@ import os
 import platform
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
@@ -101,7 +100,6 @@ def _can_sandbox() -> bool:
 NEEDS: Final = {
     "amd64": Need(find=lambda: platform.machine() == "x86_64", hint="use an x86-64 machine", is_property=True),
     "cgroup_v1": Need(find=_engine_has_cgroup_v1, hint="use an engine on cgroup v1", is_property=True),
-    "oldest_python": Need(find=lambda: sys.version_info < (3, 12), hint="use Python 3.11", is_property=True),
     "root": Need(find=lambda: os.geteuid() == 0, hint="run as root"),
     "sandbox": Need(find=_can_sandbox, hint="install bubblewrap, and allow user namespaces", packages=("bubblewrap",)),
     "action_tools": _debian(

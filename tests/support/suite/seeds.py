@@ -50,7 +50,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 @pytest.hookimpl(wrapper=True)  # to see the tests that other plugins deselect
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
     if (first := config.getoption("--first-seed")) is None:
         _reject_stale_records(config, {item.nodeid for item in items})
         keep_only(config, items, _is_listed_or_recorded)

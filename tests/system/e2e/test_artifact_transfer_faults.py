@@ -57,7 +57,7 @@ async def read(api: Api, run_id: str) -> str | None:
             async for piece in response.content.iter_any():
                 digest.update(piece)
                 size += len(piece)
-    except (aiohttp.ClientError, ConnectionError, TimeoutError):
+    except aiohttp.ClientError, ConnectionError, TimeoutError:
         return None  # the client can detect that the download is incomplete
     assert size == SIZE
     return digest.hexdigest()

@@ -46,7 +46,7 @@ async def submit_all(api: Api) -> list[str]:
         key = {"Idempotency-Key": f"chaos-{len(made)}"}
         try:
             status, run = await api.call("POST", "/api/v1/runs", data=DEFINITION, headers=key)
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             status, run = 503, None
         assert status in {200, 201, 503}, run
         if status == 503:  # the master is down or is not the leader yet

@@ -142,5 +142,5 @@ async def nothing_left(engine: OwnEngine, cluster_id: str) -> None:
 
         try:
             await until(is_clean)
-        except (TimeoutError, aiohttp.ClientError):
+        except TimeoutError, aiohttp.ClientError:
             raise AssertionError(await client.containers(f"pistage.cluster={cluster_id}")) from None

@@ -49,7 +49,7 @@ class Cgroup:
         try:
             cpu_ns = _counters_in(cpu)["usage_usec"] * 1000 if cpu.name == "cpu.stat" else int(cpu.read_bytes())
             return StepUsage(cpu_ms=cpu_ns // 1_000_000, memory_bytes=resident_bytes(_counters_in(memory)))
-        except (OSError, KeyError, ValueError):
+        except OSError, KeyError, ValueError:
             return None
 
 

@@ -15,7 +15,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 #: A chunk of content: either bytes, or a local file that contains them.
 ContentChunk = bytes | bytearray | Path
 #: File contents, read in chunks.
-Contents = AsyncGenerator[bytes | bytearray, None]
+Contents = AsyncGenerator[bytes | bytearray]
 
 
 class FoundFiles(Frozen):

@@ -67,7 +67,7 @@ class ImageQueryResponder:
                 resolver = self._runtime.tag_resolver()
                 async with asyncio.timeout(_RESOLVE_S):
                     await run_concurrently(*(_add_tag(found, resolver, asked, name) for name in asked.names))
-        except (ExecutionError, TimeoutError):
+        except ExecutionError, TimeoutError:
             return answer
         ids = {name: one.pin for name, one in found.items() if one.pin}
         return replace(answer, ids=ids, problems={name: one.problem for name, one in found.items() if one.problem})

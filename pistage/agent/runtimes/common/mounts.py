@@ -11,11 +11,9 @@ import struct
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from pistage import platforms
-
-T = TypeVar("T")
 
 # Flags of mount(2), umount2(2), unshare(2) and setns(2).
 _BIND: Final = 4096  # MS_BIND
@@ -103,7 +101,7 @@ def _unescaped(field: str) -> str:
     return _ESCAPED.sub(lambda octal: chr(int(octal[1], 8)), field)
 
 
-def call_in_engine_namespace(socket_path: str | None, call: Callable[[], T]) -> T:
+def call_in_engine_namespace[T](socket_path: str | None, call: Callable[[], T]) -> T:
     """Run `call` in the mount namespace of the process that listens on `socket_path`. Requires root.
 
     The agent may have its own namespace (systemd's PrivateTmp= and ProtectSystem= create one). It then sees different

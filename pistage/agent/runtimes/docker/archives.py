@@ -13,7 +13,7 @@ import tarfile
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aiohttp import StreamReader
 
@@ -24,8 +24,6 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.failures import removed_externally
 from pistage.core.plans.plan import FailureClass
-
-T = TypeVar("T")
 
 _DELAYS_S: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
 _END_OF_ARCHIVE: Final = bytes(2 * tarfile.BLOCKSIZE)  # two blocks of zeros; alone, they are an empty archive
@@ -55,7 +53,7 @@ def can_redirect_downloads(known: Mapping[str, Any] | None) -> bool:
     return words[:2] == [supervisor.PATH, "init"] and words[2] != DirectoryOwner.ROOT
 
 
-async def retry_download(engine: Engine, container: str, download: Callable[[], Awaitable[T]]) -> T:
+async def retry_download[T](engine: Engine, container: str, download: Callable[[], Awaitable[T]]) -> T:
     """Call `download`, and repeat it a few times after an `EngineError`, unless the container is gone."""
     for delay_s in _DELAYS_S:
         try:
@@ -100,7 +98,7 @@ async def fetch_start_of_file(engine: Engine, container: str, path: str, bytes_m
             async with engine.packed(container, path) as tar:
                 header = await read_header(tar)
                 return await tar.readexactly(min(header.size, bytes_max)) if header.isreg() else b""
-        except (asyncio.IncompleteReadError, tarfile.HeaderError):
+        except asyncio.IncompleteReadError, tarfile.HeaderError:
             raise IncompleteArchiveError(path) from None
         except EngineError as error:
             if error.status != HTTPStatus.NOT_FOUND:

@@ -18,7 +18,7 @@ import logging
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.client import RegistryClient
@@ -32,7 +32,6 @@ from pistage.errors import PistageError
 from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 _TRIAL_S: Final = 10.0  # the timeout of a trial
 # A check waits for a running trial until the trial is this old, because waiting is faster than asking the engine.
@@ -167,7 +166,7 @@ def _key_of(name: str, auth: RegistryAuth | None) -> _ImageKey:
     return _ImageKey(name, auth.username if auth else "")
 
 
-def _put_bounded(entries: dict[_ImageKey, T], key: _ImageKey, value: T) -> None:
+def _put_bounded[T](entries: dict[_ImageKey, T], key: _ImageKey, value: T) -> None:
     """Set an entry, and drop the oldest one if there are too many."""
     entries[key] = value
     if len(entries) > _IMAGES_MAX:

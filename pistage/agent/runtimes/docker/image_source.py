@@ -158,7 +158,7 @@ class EngineSource:
         """Describe the engine's image of `name`, or return None unless it is the image with `digest`."""
         try:
             image = await self._images.engine.image(name)
-        except (EngineError, EngineGoneError):
+        except EngineError, EngineGoneError:
             return None
         if image is None:
             return None
@@ -282,7 +282,7 @@ class EngineSource:
         try:
             async with asyncio.timeout(_RECHECK_S):
                 pin = await self._fetch_pin(name, auth, local_digest=digest_in(local_pin), on_answer=lambda: None)
-        except (RegistryError, TimeoutError):
+        except RegistryError, TimeoutError:
             return _TagState.UNKNOWN
         image = await self._images.engine.image(local_pin)
         is_unchanged = image is not None and digest_in(pin) in repository_digests(image, name)

@@ -153,7 +153,7 @@ class MainProcess:
         try:
             async with running(attached.look(), watched):
                 await self._copy_messages(attached, sink)
-        except (OSError, EngineGoneError):
+        except OSError, EngineGoneError:
             is_whole = False
         finally:
             await attached.close()

@@ -90,7 +90,7 @@ class OutputLossCheck:
         inspected = await self._engine.inspect(self._log.container) or {}
         try:
             return datetime.fromisoformat(inspected["State"]["FinishedAt"]).timestamp()
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return 0.0
 
     async def _safe_s(self) -> float:

@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from pistage.agent.journal.entries import JournalError
@@ -38,7 +38,6 @@ from pistage.core.plans.plan import FailureClass, RegistryAuth, Resources
 from pistage.value import replace
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 _IMAGE_ID = re.compile(r"sha256:[0-9a-f]{64}")
 # How long an image's description is cached, which saves a request for the next task. If the image is removed in that
 # time, the creation of a container detects it.
@@ -111,7 +110,7 @@ class DockerResources:
             return wanted
         return replace(wanted, cpus_milli=min(wanted.cpus_milli, self.cores * 1000))
 
-    async def complete_call(self, call: Coroutine[Any, Any, T]) -> T:
+    async def complete_call[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run an engine call to completion even if the caller is cancelled, so that what it creates can be removed."""
         assert self._background is not None, "`open` must be called first"
         try:
@@ -128,7 +127,7 @@ class DockerResources:
         """Remove a container in the background. The returned task's result is whether the removal succeeded."""
         return self.in_background(self._removed(container, notebook))
 
-    def in_background(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def in_background[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         assert self._background is not None, "`open` must be called first"
         return start_in_group(self._background, work)
 
@@ -144,7 +143,7 @@ class DockerResources:
         return True
 
 
-async def _outcome(call: Coroutine[Any, Any, T]) -> T | Exception:
+async def _outcome[T](call: Coroutine[Any, Any, T]) -> T | Exception:
     """Return the result of `call` or its exception, which would otherwise cancel the whole background task group."""
     try:
         return await call

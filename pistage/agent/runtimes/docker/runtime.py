@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from pistage.agent import gpus
@@ -34,8 +34,6 @@ from pistage.core.model import Trait
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.wire import Assign
 from pistage.wire.orphans import WorkOwner
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -185,7 +183,7 @@ class DockerRuntime(DockerResources):
             return ()
         try:
             info = await self.engine.info()
-        except (EngineGoneError, EngineError):
+        except EngineGoneError, EngineError:
             return ()
         _name_gpus(found, info)
         self._gpus = found

@@ -46,7 +46,7 @@ async def _download(engine: Engine, container: str, key: str, nonce: str, sink: 
                 size = (await read_header(tar)).size
                 for at in range(0, size, limits.FRAME_BYTES_MAX):
                     await reader.feed(number, await tar.readexactly(min(limits.FRAME_BYTES_MAX, size - at)))
-            except (asyncio.IncompleteReadError, tarfile.HeaderError):
+            except asyncio.IncompleteReadError, tarfile.HeaderError:
                 raise IncompleteArchiveError(str(path)) from None
         await reader.flush()
     return reader.scanners

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import posixpath
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import ExecutionError
@@ -16,8 +16,6 @@ from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
 from pistage.agent.runtimes.docker.failures import EngineExecutionError, translated_errors
 from pistage.agent.runtimes.docker.main_process import wait_for_engine
 from pistage.core.plans.plan import FailureClass
-
-T = TypeVar("T")
 
 _DELAYS_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)  # a restarted Docker daemon responds before it can start an exec
 _READ_S: Final = 120.0
@@ -59,7 +57,7 @@ class StepFiles:
 
         return ContainerTree(self._engine, container, top=directory, user="0")
 
-    async def _fetch(self, download: Callable[[], Awaitable[T]], read: Callable[[], Awaitable[T]]) -> T:
+    async def _fetch[T](self, download: Callable[[], Awaitable[T]], read: Callable[[], Awaitable[T]]) -> T:
         """Call `download` or `read`, and try again if the engine restarts or the container stops meanwhile."""
         delays = iter(_DELAYS_S)
         with translated_errors():
@@ -75,7 +73,7 @@ class StepFiles:
                         raise _unreadable(error.reason) from None
                     await asyncio.sleep(delay_s)
 
-    async def _fetch_once(self, download: Callable[[], Awaitable[T]], read: Callable[[], Awaitable[T]]) -> T:
+    async def _fetch_once[T](self, download: Callable[[], Awaitable[T]], read: Callable[[], Awaitable[T]]) -> T:
         """Call `read`, which uses the channel, or `download`, which uses the engine's archive API.
 
         If a step could redirect a download to a file that it may not read, only `read` is safe. Otherwise `read` is
@@ -89,7 +87,7 @@ class StepFiles:
             try:
                 async with asyncio.timeout(_READ_S):
                     return await read()
-            except (ExecutionError, TimeoutError):
+            except ExecutionError, TimeoutError:
                 if must_read:
                     raise
         return await download()

@@ -88,7 +88,7 @@ async def _lacks_supervisor(engine: Engine, container: str) -> bool:
     try:
         async with asyncio.timeout(_PROBE_S), engine.packed(container, supervisor.PATH, timeout_s=_PROBE_S):
             return False
-    except (EngineGoneError, TimeoutError):
+    except EngineGoneError, TimeoutError:
         return False
     except EngineError as error:
         return error.status == HTTPStatus.NOT_FOUND and await engine.status(container) == "running"

@@ -50,7 +50,6 @@ from pistage.agent.runtimes.gateway.upstream import (
     repository_of,
     timeout_error,
 )
-from pistage.agent.runtimes.gateway.upstream import T as T  # noqa: PLC0414 - a released name of this module
 from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest, built_owner
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB, digest_in, with_digest

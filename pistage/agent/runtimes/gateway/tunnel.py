@@ -56,7 +56,7 @@ class PortTunnel:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._write_frames())
                 await self._read_frames(group)
-        except* (EOFError, asyncio.QueueFull):
+        except* EOFError, asyncio.QueueFull:
             pass
 
     async def _read_frames(self, group: asyncio.TaskGroup) -> None:

@@ -10,7 +10,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
@@ -21,8 +21,6 @@ from pistage.core.plans.builds import BUILT_REPOSITORY
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
-
-T = TypeVar("T")
 
 REFUSALS: Final = frozenset({401, 403, 404})  # the statuses after which another login may succeed
 ANSWER_S: Final = 20.0  # engines wait 30 s for the headers of a response
@@ -65,7 +63,7 @@ class UpstreamClients:
             raise RegistryError("the agent's policy is `pull: never`")
         return repository
 
-    async def request(
+    async def request[T](
         self, reference: ImageReference, fetch: Callable[[ImageRepository, str], Awaitable[T]], wanted: str
     ) -> T:
         """Request the tag or digest `wanted` with the retries of any pull, and with a build's login if necessary."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.containers import WORKSPACE, container_argv, owner_of, secret_paths
@@ -66,8 +66,6 @@ from pistage.core.plans.users import numbers_of
 from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
 from pistage.wire import Assign
-
-Container = TypeVar("Container", Context, Service)
 
 _POD: Final = "pod:running"  # journal key for the `_PodNote`
 # Journal key: the pod's supervisor has a channel for requests. It is absent if an agent of version 0.5 created the pod.
@@ -315,7 +313,7 @@ class KubernetesExecutor:
         effective pull policies.
         """
 
-        def pinned(container: Container) -> Container:
+        def pinned[Container: (Context, Service)](container: Container) -> Container:
             is_built_by_run = built_digest(container.image)
             pull = None if is_built_by_run else self._tags.policies.get(container.image)
             return replace(container, image=self._tags.pin_of(container.image) or container.image, pull=pull)

@@ -145,7 +145,7 @@ async def fetch_delay(
         return f"{starting}: {delayed.message}", Phase.CAPACITY
     try:
         events = await namespace.api.listed("events", fieldSelector=f"involvedObject.uid={state.uid}")
-    except (KubernetesError, KubernetesGoneError):
+    except KubernetesError, KubernetesGoneError:
         return starting, Phase.CONTAINER
     relevant = [event for event in events if _explains_delay(event)]
     last = max(reversed(relevant), key=_time_of, default={})  # of events with equal times, the one listed last

@@ -129,7 +129,7 @@ def _checked(part: Any, where: str) -> Manifest:
     """Return a validated copy of `pod` or of an entry of `labels`. `where` is its path, for error messages."""
     try:
         part = json.loads(json.dumps(part or {}))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError(f"{where} has a value that is not valid in JSON, such as a date: quote it") from None
     if not isinstance(part, dict):
         raise ValueError(f"{where} is not a mapping")

@@ -168,7 +168,7 @@ class OciSupervisor(SupervisedContainer):
         try:
             async with asyncio.timeout(_SIGNAL_S):
                 await self.carry_out(order(SupervisorOrder.SIGNAL, name, key))
-        except (ExecutionError, TimeoutError):
+        except ExecutionError, TimeoutError:
             is_delivered = False
         else:
             is_delivered = True

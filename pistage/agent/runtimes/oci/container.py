@@ -199,7 +199,7 @@ def _layer_may_have(layer: Path, path: str) -> bool:
         place = place / part
         try:
             is_link = stat.S_ISLNK(place.lstat().st_mode)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         if is_link:
             return True  # the link can only be resolved inside the container

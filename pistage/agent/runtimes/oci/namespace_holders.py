@@ -66,7 +66,7 @@ class NamespaceHolder(Frozen):
             pid, birth, directory_id = file.read_text(encoding="ascii").split()
             is_here = directory_id == _directory_id_of(file)
             holder = cls(file=file, pid=int(pid), birth=birth)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return holder if is_here and holder.is_alive else None
 

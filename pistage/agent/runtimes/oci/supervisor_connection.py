@@ -57,7 +57,7 @@ def is_listening(bundle: Path) -> bool:
         try:
             with _address(bundle) as address:
                 probe.connect(address)
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return False
         except BlockingIOError:  # the backlog is full, so the socket still has a listener
             pass
@@ -81,7 +81,7 @@ class OciLink(SupervisorLink):
                 if error := self.socket.connect_ex(address):
                     self.socket.close()
                     raise OSError(error, os.strerror(error))
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             raise LinkBrokenError("it has ended") from None
         except OSError as error:
             raise LinkBrokenError(f"it cannot be reached ({error.strerror})") from None

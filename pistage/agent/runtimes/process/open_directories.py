@@ -127,7 +127,7 @@ def translate_read_errors(path: str) -> Iterator[None]:
     """
     try:
         yield
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise
     except OSError as error:
         raise failure_of(path, "read", error) from None

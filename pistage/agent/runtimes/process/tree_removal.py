@@ -74,7 +74,7 @@ def _try_unlink(name: str, directory: int) -> bool:
     """Remove a file and return True, or return False if it is a directory."""
     try:
         os.unlink(name, dir_fd=directory)
-    except (IsADirectoryError, PermissionError):  # macOS reports a directory as EPERM
+    except IsADirectoryError, PermissionError:  # macOS reports a directory as EPERM
         return False
     return True
 

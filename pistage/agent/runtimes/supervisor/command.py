@@ -32,7 +32,7 @@ STREAM_OF: Final = {SupervisorAnswer.STDOUT: STDOUT, SupervisorAnswer.STDERR: ST
 OOM_EXIT: Final = Exit(code=137, is_oom=True)  # 128 + SIGKILL
 #: The exit codes with which the supervisor's `oom` subcommand (run.c) tells whether there was an out-of-memory kill.
 HAS_KILLED, HAS_NOT_KILLED = 4, 5
-CommandFrames = AsyncGenerator[SupervisorFrame, None]
+CommandFrames = AsyncGenerator[SupervisorFrame]
 
 
 class SupervisedContainer(SupervisorEndpoint):

@@ -11,7 +11,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TypeVar
 
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.agent.runtimes.supervisor.frames import (
@@ -24,8 +23,6 @@ from pistage.agent.runtimes.supervisor.frames import (
 from pistage.agent.runtimes.supervisor.listed_files import SupervisorCommandOutput
 from pistage.core.backoff import BackoffDelay
 from pistage.core.plans.plan import FailureClass
-
-T = TypeVar("T")
 
 
 class SupervisorEndpoint(ABC):
@@ -51,7 +48,7 @@ class SupervisorEndpoint(ABC):
         """
         raise self.lost(error) from None
 
-    async def persist(self, job: Callable[[], Awaitable[T]]) -> T:
+    async def persist[T](self, job: Callable[[], Awaitable[T]]) -> T:
         """Run the idempotent `job`, and repeat it for as long as the connection recovers."""
         backoff = BackoffDelay(0.1, 2.0)
         while True:

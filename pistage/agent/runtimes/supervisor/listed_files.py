@@ -199,7 +199,7 @@ class ListedTree(ABC):
 
     async def _list_in_batches(
         self, depth: Literal["all", "these"], paths: Iterable[str], selection: Selection | None
-    ) -> AsyncGenerator[list[_ListedFile], None]:
+    ) -> AsyncGenerator[list[_ListedFile]]:
         """Yield batches of the listed files that `selection` takes, or of all listed files.
 
         `depth` is "all" to list `paths` and everything below them, or "these" to list only `paths`.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import click
 
@@ -15,12 +15,10 @@ from pistage.core.access import Role
 from pistage.core.wording import unknown_route
 from pistage.errors import Code, PistageError
 
-T = TypeVar("T")
-
 ROLE_CHOICE: Final = click.Choice([role.value for role in Role])
 
 
-def call_with_accounts(
+def call_with_accounts[T](
     config: Config[ClientConfig], question: Callable[[Client], Awaitable[T]], *, lasting: str = ""
 ) -> T:
     """Connect to the cluster, make a request about user accounts by calling `question`, and return its result.

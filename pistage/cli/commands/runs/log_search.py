@@ -52,7 +52,7 @@ async def search(config: Config[ClientConfig], wanted: LogOptions) -> None:
         stdio.print_message(f"more results: --cursor {end.next}")
 
 
-def _search_results(client: Client, wanted: LogOptions) -> AsyncGenerator[dict[str, Any], None]:
+def _search_results(client: Client, wanted: LogOptions) -> AsyncGenerator[dict[str, Any]]:
     assert wanted.pattern is not None, "checked with the options"
     return client.search_output(
         wanted.pattern,

@@ -153,7 +153,7 @@ async def _print_lines(
         is_search=wanted.grep is not None,
         is_readable=sys.stdout.isatty() and not wanted.is_raw and wanted.grep is None,
     )
-    source: AsyncGenerator[Any, None]
+    source: AsyncGenerator[Any]
     if wanted.counts_lines:
         source = client.follow_lines(progress.id, selection, **wanted.of_lines)
     else:

@@ -90,7 +90,7 @@ class _Submissions:
                         raise
                     stdio.print_message("note: the masters have lost part of the upload; sending it again")
             return await self._submit(self._send(upload))  # the last try, whose error is raised
-        except (PistageError, KeyboardInterrupt):
+        except PistageError, KeyboardInterrupt:
             _print_unfollowed(list(self._runs.values()))
             raise
 
@@ -127,7 +127,7 @@ async def _follow(
             for finding in run.get("warnings") or []:
                 stdio.print_message(findings.line(finding, file), fg="yellow")
             codes[file] = await follow_or_detach(connection, run, follow, prints_withheld=False)
-        except (PistageError, KeyboardInterrupt):
+        except PistageError, KeyboardInterrupt:
             later_runs = list(runs.values())[index + 1 :]
             _print_unfollowed(later_runs)
             raise

@@ -12,7 +12,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 from enum import StrEnum
-from typing import TypeVar
 
 from pistage.core import limits
 from pistage.core.definition.document.declaration import NOTE, Level
@@ -38,9 +37,6 @@ from pistage.core.values.nodes import (
 from pistage.core.values.scalars import ScalarKind, kind_of
 from pistage.core.values.text import strip_invisible
 from pistage.errors import closest_match
-
-T = TypeVar("T")
-E = TypeVar("E", bound=StrEnum)
 
 
 def describe_node(node: Node) -> str:
@@ -131,7 +127,7 @@ def count_field(report: DocumentReport, node: Node | None, label: str, most: int
     return None
 
 
-def choice_field(report: DocumentReport, node: Node | None, label: str, choices: type[E]) -> E | None:
+def choice_field[E: StrEnum](report: DocumentReport, node: Node | None, label: str, choices: type[E]) -> E | None:
     """Read one of the values of the enum `choices`."""
     if node is None or _is_unknown(node):
         return None
@@ -144,7 +140,7 @@ def choice_field(report: DocumentReport, node: Node | None, label: str, choices:
     return None
 
 
-def measure_field(
+def measure_field[T](
     report: DocumentReport,
     node: Node | None,
     label: str,

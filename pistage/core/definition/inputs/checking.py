@@ -355,7 +355,7 @@ def _items_in(text: str) -> Sequence[object] | None:
         return [item for item in items if item]
     try:
         loaded = json.loads(text, parse_int=Number, parse_float=Number, parse_constant=Number)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return loaded if isinstance(loaded, list) else None
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from itertools import combinations
-from typing import Any, TypeVar
+from typing import Any
 
 from pistage.core.definition.document.declaration import KeySpec, PlanField, read_keys
 from pistage.core.definition.document.findings import DocumentReport
@@ -33,7 +33,6 @@ from pistage.core.values.nodes import MapNode, shortened
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, field, replace
 
-T = TypeVar("T")
 #: A key "reaches in" if it can change what a step's commands do. This maps the plan field of each such key to the key's
 #: name, for example `(Task, "has_docker")` to "docker".
 _REACHING_IN = {key.sets: key.name for key in KEYS if key.sets is not None and key.reaches_in}
@@ -171,7 +170,7 @@ class SharedSettings(Frozen):
 _NONE = SharedSettings()
 
 
-def without(variables: Mapping[str, T], nearer: Mapping[str, object]) -> dict[str, T]:
+def without[T](variables: Mapping[str, T], nearer: Mapping[str, object]) -> dict[str, T]:
     """Return the inherited `variables` without the names that an inner level defines in `nearer`.
 
     For example, a step's `env` overrides its task's. A secret that is nested in a list or mapping has an entry of its
@@ -180,7 +179,7 @@ def without(variables: Mapping[str, T], nearer: Mapping[str, object]) -> dict[st
     return {name: value for name, value in variables.items() if name.partition(INSIDE)[0] not in nearer}
 
 
-def _first(near: T | None, far: T | None) -> T | None:
+def _first[T](near: T | None, far: T | None) -> T | None:
     return far if near is None else near
 
 

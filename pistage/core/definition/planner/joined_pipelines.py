@@ -16,7 +16,7 @@ from pistage.core.definition.planner.isolation import ActionUse, Storage
 from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
-from pistage.core.plans.called_tasks import S, private_to, renamed, with_private_storage, written_in
+from pistage.core.plans.called_tasks import private_to, renamed, with_private_storage, written_in
 from pistage.core.plans.calls import member_name
 from pistage.core.plans.plan import Network, Task, Volume
 from pistage.core.values.nodes import shortened
@@ -57,7 +57,7 @@ class JoinedPipelines(Mutable):
             return list(parts.tasks)
         return [_member(site, one, volumes, networks) for one in parts.tasks]
 
-    def _declare(
+    def _declare[S: (Volume, Network)](
         self,
         site: CallSite,
         kind: str,

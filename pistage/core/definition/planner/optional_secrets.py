@@ -10,7 +10,6 @@ reused results rely on that rule to decide who may share them.
 from __future__ import annotations
 
 from functools import cache
-from typing import TypeVar
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.secrets import OptionalSecret
@@ -23,8 +22,6 @@ from pistage.core.plans.variants import and_variants
 from pistage.core.repositories.ref_rules import is_among
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
 from pistage.value import asdict, replace
-
-_User = TypeVar("_User", Step, Service)  # anything that uses secrets
 
 
 def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport) -> Plan:
@@ -42,7 +39,7 @@ def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport
             _warn_of_empty_secret(name, plan.git, report)
         return False
 
-    def settled(user: _User, environment: str | None) -> _User:
+    def settled[Consumer: (Step, Service)](user: Consumer, environment: str | None) -> Consumer:
         """Turn each optional secret of a step or service into a required secret, or else into an empty variable."""
         optional = _optional_in(user)
         if not optional:

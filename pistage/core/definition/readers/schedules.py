@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from pistage.core import limits
 from pistage.core.cron import (
@@ -42,8 +42,6 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode
 from pistage.core.values.parameters import value_of
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import Frozen
-
-T = TypeVar("T")
 
 #: The code of the warning about a misleading step in a cron expression.
 ODD_STEP: Final = "odd-step"

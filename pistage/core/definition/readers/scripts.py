@@ -167,7 +167,7 @@ def _stdin(report: DocumentReport, node: Node | None) -> str:
         text = text_field(report, encoded, "stdin.base64")
         try:
             data = base64.b64decode((text or "").encode(), validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             report.error(
                 encoded or node, "bad-base64", "stdin.base64 is not base64", "or write 'stdin: …' with a string"
             )

@@ -163,6 +163,6 @@ def _sample_with_all_fields() -> dict[str, object]:
 def _is_json(body: bytes) -> bool:
     try:
         json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True

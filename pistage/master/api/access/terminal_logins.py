@@ -5,7 +5,7 @@ The user authenticates with a password, an invitation, or a device code that the
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 from aiohttp import web
 
@@ -34,7 +34,6 @@ from pistage.value import field
 _TOKEN_NAME: Final = "pistage login"
 _ASK_EVERY_S: Final = 1.0
 _NOT_STORED: Final = {"Cache-Control": "no-store"}
-T = TypeVar("T", bound=Body)
 
 
 class TerminalLoginHandlers(ClientHandlers, kw_only=False):
@@ -174,7 +173,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
             )
         return self._codes.unconfirmed(request.match_info["code"])
 
-    async def _read(self, request: web.Request, kind: type[T], expected: str) -> T:
+    async def _read[T: Body](self, request: web.Request, kind: type[T], expected: str) -> T:
         csrf.reject_cross_origin(request)
         body = await http.read_body(request, bytes_max=limits.LOGIN_BODY_BYTES_MAX)
         sent = bodies.parse(body, kind, expected=expected)

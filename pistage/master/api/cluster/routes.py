@@ -226,7 +226,7 @@ def _reference_in(body: bytes) -> str:
     """Return the master id or URL from a request body, or "" if the body has none."""
     try:
         return MasterBody.model_validate(json.loads(body or b"{}")).master
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise PistageError(
             Code.INVALID, "the request body does not specify a master", hint='send {"master": id or URL}'
         ) from None

@@ -84,9 +84,7 @@ async def send_archive(
     return response
 
 
-async def _write_all(
-    request: web.Request, response: web.StreamResponse, pieces: AsyncGenerator[memoryview, None]
-) -> None:
+async def _write_all(request: web.Request, response: web.StreamResponse, pieces: AsyncGenerator[memoryview]) -> None:
     """Write the chunks to the response. A stalled client is disconnected, because unsent chunks occupy memory."""
     try:
         async with aclosing(pieces):
@@ -102,7 +100,7 @@ async def _write_all(
         raise ConnectionError(str(error)) from None
 
 
-async def _archive(reader: BundleReader, root: BundleRoot) -> AsyncGenerator[memoryview, None]:
+async def _archive(reader: BundleReader, root: BundleRoot) -> AsyncGenerator[memoryview]:
     """Yield the chunks of a tar archive of a bundle.
 
     The bundle's content is its files concatenated in the order of its entries. It arrives in pieces that ignore file

@@ -49,7 +49,7 @@ class RequestedChunks(Frozen):
     turns: FairShare
     live: LiveRunStatus
 
-    async def batches(self) -> AsyncGenerator[PieceBatch, None]:
+    async def batches(self) -> AsyncGenerator[PieceBatch]:
         """Yield the chunks in batches, in the requested order, and up to a limit in bytes or chunks.
 
         A limit on lines is left to the caller.

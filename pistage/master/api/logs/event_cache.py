@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from pistage.background import fail_future
@@ -40,7 +40,6 @@ _MEMORY_PER_LOG_BYTE: Final = 3
 _FEW_FOLLOWERS: Final = 50
 _PAUSE_PER_FOLLOWER_S = 0.001
 _PAUSE_MAX_S = 1.0
-T = TypeVar("T")
 
 Gaps = Sequence[tuple[FrameRecord, MissingOutput]]
 Event = tuple[int, bytes]  # the event's end offset within its chunk, and the encoded event
@@ -201,7 +200,7 @@ class RunEvents:
         self._cache.store(self._cache_key_of(source), page)
         return page
 
-    async def share(self, key: object, make: Callable[[], Awaitable[T]]) -> T:
+    async def share[T](self, key: object, make: Callable[[], Awaitable[T]]) -> T:
         """Call and await `make`, so that concurrent callers with the same `key` share one call and its result."""
         while (pending := self._pending.get(key)) is not None:
             try:

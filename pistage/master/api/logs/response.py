@@ -219,7 +219,7 @@ class LogResponse:
                 found, self._sender, searched=lambda: self.next_line, total=self.total_lines, listed_max=listed_max
             )
 
-    async def lines(self) -> AsyncGenerator[Sequence[LineSpan | OutputPiece], None]:
+    async def lines(self) -> AsyncGenerator[Sequence[LineSpan | OutputPiece]]:
         """Yield the log lines that the client requested, in batches. An `OutputPiece` among them marks a gap.
 
         Open lines come last.
@@ -248,7 +248,7 @@ class LogResponse:
 
     async def _complete_lines(
         self, reader: LineSplitter | LineSearch, search: LineSearch | None
-    ) -> AsyncGenerator[Sequence[LineSpan | OutputPiece], None]:
+    ) -> AsyncGenerator[Sequence[LineSpan | OutputPiece]]:
         """Yield the complete lines that `reader` finds in the chunks. With a `search`, yield only those that match."""
         chunks = self._requested_chunks()
         async with aclosing(chunks.batches()) as batches:
@@ -269,7 +269,7 @@ class LogResponse:
 
     async def _split_into_lines(
         self, chunks: RequestedChunks, batches: AsyncIterator[PieceBatch], splitter: LineSplitter
-    ) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
+    ) -> AsyncGenerator[list[LineSpan | OutputPiece]]:
         """Yield every complete line and every gap in `batches`, a few hundred at a time."""
         async for pieces in chunks.with_contents(batches):
             # Reading may have begun in the middle of a stream's line. Look up where each such line starts.

@@ -140,7 +140,7 @@ class SearchHandlers(Mutable, kw_only=False):
 
     async def _pages_of_runs(
         self, request: web.Request, options: LogRequestOptions, newest: str
-    ) -> AsyncGenerator[list[_SearchedRun], None]:
+    ) -> AsyncGenerator[list[_SearchedRun]]:
         """Yield pages of runs to search, starting at the run `newest` and going back in time."""
         project = self.callers.project_of(request)
         state = request.query.get("state")
@@ -183,14 +183,14 @@ class _Search:
         self._searched_runs = 0
         self._deadline = time.monotonic() + limits.SEARCH_S
 
-    async def run(self, pages: AsyncGenerator[list[_SearchedRun], None], cursor: _Cursor) -> None:
+    async def run(self, pages: AsyncGenerator[list[_SearchedRun]], cursor: _Cursor) -> None:
         """Search the runs and write the matching lines, followed by the cursor for the next page."""
         async with aclosing(pages):
             stopped_at = await self._search_pages(pages, cursor)
         end = {"kind": "end", "next": None if stopped_at is None else str(stopped_at), "runs": self._searched_runs}
         await self._sender.add(json.dumps(end) + "\n")
 
-    async def _search_pages(self, pages: AsyncGenerator[list[_SearchedRun], None], cursor: _Cursor) -> _Cursor | None:
+    async def _search_pages(self, pages: AsyncGenerator[list[_SearchedRun]], cursor: _Cursor) -> _Cursor | None:
         """Search until the limit or the deadline, and return where to continue. Return None after the last run."""
         async for runs in pages:
             if not self._options.is_stale:

@@ -197,7 +197,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         try:
             async with asyncio.timeout(_LEADER_WAIT_S):
                 await until_fresh(self.replica)
-        except (TimeoutError, PistageError):
+        except TimeoutError, PistageError:
             raise no_leader("the signature cannot be checked without a leader") from None
 
     async def _tell_leader(self, wake: _Wake) -> None:

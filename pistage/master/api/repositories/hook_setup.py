@@ -20,7 +20,7 @@ import secrets
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.api_types.forges import AddedHook
 from pistage.config.services import MasterConfig
@@ -48,8 +48,6 @@ _FORGE_S = 20.0  # for all requests that replace one webhook
 _REMOVAL_S = 5.0
 _AT_ONCE: Final = 4  # webhooks that are renewed concurrently
 _NAMES_SHOWN: Final = 3
-
-Stored = TypeVar("Stored", PutRepository, ChangeRepository)
 
 
 class NewHook(Frozen):
@@ -109,7 +107,9 @@ class HookSetup(Frozen):
                 known = await repository_queries.named(snapshot, project, name)
             yield known
 
-    async def store(self, command: Stored, credentials: RepositoryCredentials | None) -> dict[str, object]:
+    async def store[Stored: (PutRepository, ChangeRepository)](
+        self, command: Stored, credentials: RepositoryCredentials | None
+    ) -> dict[str, object]:
         """Add `credentials` to a command in encrypted form, propose it, and return its result.
 
         If `credentials` is None, the repository keeps its stored credentials.

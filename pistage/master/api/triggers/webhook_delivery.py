@@ -127,7 +127,7 @@ class Delivery(Frozen):
             raise not_an_object(_cause_of(error)) from None
         except NoTextError as error:
             raise not_an_object(f"line {error.line}, column {error.column}: it {error.message}") from None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise not_an_object() from None
         if not text.lstrip().startswith(b"{"):
             raise not_an_object()

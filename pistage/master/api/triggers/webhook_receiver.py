@@ -155,7 +155,7 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
         try:
             async with asyncio.timeout(_FRESH_WAIT_S):
                 await until_fresh(self.replica)
-        except (TimeoutError, PistageError):
+        except TimeoutError, PistageError:
             return False
         return True
 

@@ -6,14 +6,12 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from pistage.errors import Code, PistageError
 from pistage.master.logs import run_index
 from pistage.master.logs.run_index import FrameRecord, StreamKey
 
 _THREADS = 4  # a separate pool, so that readers who saturate the disk delay only other readers
-T = TypeVar("T")
 
 
 class OutputFiles:
@@ -27,7 +25,7 @@ class OutputFiles:
         """Return the log directory of a run."""
         return self._directory / run_id
 
-    async def do(self, work: Callable[[], T]) -> T:
+    async def do[T](self, work: Callable[[], T]) -> T:
         """Run `work` in the thread pool for reading logs, and return its result.
 
         `work` should be I/O-bound or release the GIL.

@@ -171,7 +171,7 @@ class LineSplitter:
             open_line.data += data
 
 
-async def parts_of(line: LineSpan, files: OutputFiles, run_id: str) -> AsyncGenerator[tuple[bytes, bool], None]:
+async def parts_of(line: LineSpan, files: OutputFiles, run_id: str) -> AsyncGenerator[tuple[bytes, bool]]:
     """Yield a line in parts of up to 64 KiB, each with whether more follows. UTF-8 characters are never split."""
     at = 0
     while True:

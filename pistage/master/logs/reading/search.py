@@ -30,7 +30,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.core import limits
 from pistage.errors import Code, PistageError
@@ -52,7 +52,6 @@ _FOUND_IN_CHUNK_MIN: Final = 16  # a chunk may return this many matching lines, 
 _WHOLE_BYTES_MAX: Final = 1024 * 1024  # longest line that is searched in one go
 _OVERLAP_BYTES: Final = 64 * 1024  # the overlap of the parts of a longer line
 _HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # memory for the unfinished lines of all streams
-T = TypeVar("T")
 
 #: A pair of a sort key and a matching line or gap. The key is (record number, rank within the record). A line's rank is
 #: the number of newlines before its own newline in that record.
@@ -88,7 +87,7 @@ class SearchPool:
         finally:
             self._slots.release()
 
-    def start(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def start[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Run `work` as soon as a thread is free."""
         return asyncio.get_running_loop().run_in_executor(self._threads, work)
 
@@ -148,7 +147,7 @@ class LineSearch:
             return self._pattern.matches(line.data)
         return await self._joiner.is_match(line.source, _OpenLine(line.place, line.record, line.length, held=None))
 
-    async def found(self, batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
+    async def found(self, batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[list[LineSpan | OutputPiece]]:
         """Yield lists of matching lines, in the order in which their newlines arrived."""
         async for arrived in batches:
             batch = arrived
@@ -172,7 +171,7 @@ class LineSearch:
         newlines_in_piece = piece.record.lines - skipped_newlines
         return piece.lines + newlines_in_piece
 
-    async def _search_batch(self, batch: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
+    async def _search_batch(self, batch: PieceBatch) -> AsyncGenerator[list[_OrderedLine]]:
         """Search a batch in consecutive rounds, and yield the matches of each.
 
         A round that has too many matches is searched again in halves, and the next rounds are made smaller. After a
@@ -203,7 +202,7 @@ class LineSearch:
             for search_round in started:
                 search_round.cancel()
 
-    async def _search_halves(self, pieces: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
+    async def _search_halves(self, pieces: PieceBatch) -> AsyncGenerator[list[_OrderedLine]]:
         """Search pieces that have too many matches to return at once, by recursively splitting them in half.
 
         A single piece cannot be split, so its search is resumed repeatedly instead.

@@ -121,7 +121,7 @@ class RecordWalk(Mutable, kw_only=False):
     is_followed: bool = False
     has_all_times: bool = False  # do not filter by time
 
-    async def batches(self, start: OutputPosition) -> AsyncGenerator[PieceBatch, None]:
+    async def batches(self, start: OutputPosition) -> AsyncGenerator[PieceBatch]:
         """Yield the selected logs in batches of chunks, from position `start`.
 
         Each source yields any notices of logs that retention has deleted, then its records, then any notices of lost
@@ -158,13 +158,13 @@ class RecordWalk(Mutable, kw_only=False):
         if any(record.attempt_id not in known and not record.is_barrier for record in records):
             await self.live.update_attempts(self.selection)
 
-    def _record_pages(self, source: int, number: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+    def _record_pages(self, source: int, number: int) -> AsyncGenerator[tuple[int, list[FrameRecord]]]:
         """Return the pages of a run's index from record `number` on, each with the number of its first record."""
         if self.is_followed and self.selection.is_growing(source):
             return self._live_pages(source, number)
         return self._stored_pages(source, number)
 
-    async def _stored_pages(self, source: int, number: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+    async def _stored_pages(self, source: int, number: int) -> AsyncGenerator[tuple[int, list[FrameRecord]]]:
         """Yield the pages up to a fixed end, without waiting for more."""
         run_id = self.selection.sources[source]
         # A source that was added during the walk has no entry in `ends`.
@@ -173,7 +173,7 @@ class RecordWalk(Mutable, kw_only=False):
             yield number, records
             number += len(records)
 
-    async def _live_pages(self, source: int, number: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+    async def _live_pages(self, source: int, number: int) -> AsyncGenerator[tuple[int, list[FrameRecord]]]:
         """Yield the pages as they arrive, until the run has finished and all its records are read."""
         run_id = self.selection.sources[source]
         is_over = False
@@ -218,7 +218,7 @@ class RecordWalk(Mutable, kw_only=False):
         return batch, lines
 
 
-async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[PieceBatch, None]:
+async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[PieceBatch]:
     """Sort log chunks by time, preserving the order within each stream.
 
     A chunk that is more than 65,536 positions out of order is not sorted completely.
@@ -247,7 +247,7 @@ async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[P
 
 async def limit_batches(
     batches: AsyncIterator[PieceBatch], unit: OutputUnit, skip_bytes: int, limit: int
-) -> AsyncGenerator[PieceBatch, None]:
+) -> AsyncGenerator[PieceBatch]:
     """Apply a client's offset and limit to batches of log chunks.
 
     If `unit` is bytes, the first `skip_bytes` bytes are dropped. The output stops after `limit` bytes or chunks,
@@ -277,7 +277,7 @@ async def limit_batches(
             return
 
 
-async def split_large(batches: AsyncIterator[PieceBatch], bytes_max: int) -> AsyncGenerator[PieceBatch, None]:
+async def split_large(batches: AsyncIterator[PieceBatch], bytes_max: int) -> AsyncGenerator[PieceBatch]:
     """Split each log chunk that is larger than `bytes_max` bytes into smaller ones.
 
     All parts retain the original chunk's starting line number (`lines`), so it is correct only for the first part.
@@ -292,7 +292,7 @@ async def split_large(batches: AsyncIterator[PieceBatch], bytes_max: int) -> Asy
 
 async def with_data(
     files: OutputFiles, selection: StreamSelection, batches: AsyncIterator[PieceBatch], bytes_max: int
-) -> AsyncGenerator[list[tuple[OutputPiece, bytes]], None]:
+) -> AsyncGenerator[list[tuple[OutputPiece, bytes]]]:
     """Yield log chunks with their data, reading at most `bytes_max` bytes at a time, but at least one chunk."""
     async for batch in batches:
         start = 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Annotated, ClassVar, Final, TypeVar
+from typing import Annotated, ClassVar, Final
 from urllib.parse import quote
 
 from pistage.core import limits
@@ -13,7 +13,7 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
-from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError, Item
+from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
 from pistage.master.repositories.forges.interface import (
     ForgeCredentials,
     ForgeLocation,
@@ -32,8 +32,6 @@ _COMMENTS_MAX: Final = 5_000  # of one pull request
 _HOOKS_MAX: Final = 500
 _MERGES: Final = 30  # recently closed pull requests read per request
 _TEXT_CHARS_MAX: Final = 300
-
-T = TypeVar("T")
 
 
 class ForgeUser(Model):
@@ -339,12 +337,12 @@ class RestRepository:
     async def _add_hook(self, body: object) -> str:
         return str((await self._http.fetch(ForgeItem, f"{self._path}/hooks", await self._token(), body)).id)
 
-    async def _fetch_all(self, kind: type[Item], below: str, most: int) -> list[Item]:
+    async def _fetch_all[Item: ForgeItem](self, kind: type[Item], below: str, most: int) -> list[Item]:
         name, size = self._PAGE_SIZE
         path = f"{self._path}{below}{name}={size}"
         return await self._http.fetch_all(kind, path, await self._token(), per_page=size, most=most)
 
-    async def _fetch_newest(self, kind: type[T], below: str, pages: int, size: int = 0) -> list[T]:
+    async def _fetch_newest[T](self, kind: type[T], below: str, pages: int, size: int = 0) -> list[T]:
         """Fetch the first `pages` pages of a list that may be arbitrarily long, without any null items.
 
         `size` is the number of items per page, or 0 for the provider's `_PAGE_SIZE`.
@@ -361,7 +359,7 @@ class RestRepository:
                 break
         return items
 
-    async def _fetch_open(self, kind: type[Item], below: str) -> list[Item]:
+    async def _fetch_open[Item: ForgeItem](self, kind: type[Item], below: str) -> list[Item]:
         try:
             return await self._fetch_all(kind, f"{below}&", limits.PULL_REQUESTS_MAX)
         except PistageError as error:

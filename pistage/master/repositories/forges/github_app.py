@@ -233,7 +233,7 @@ def _name_in(path: str) -> str:
 def _key_in(text: str) -> RSAPrivateKey:
     try:
         key = load_pem_private_key(text.encode(), password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, RSAPrivateKey) or key.key_size < _KEY_BITS_MIN:
         hint = "use the .pem file that the App's page generates under Private keys"

@@ -18,7 +18,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import unquote
 
 import aiohttp
@@ -57,10 +57,6 @@ class ForgeItem(Model):
     """An object with an id in a provider's response. Response models declare only the fields that are used."""
 
     id: int
-
-
-T = TypeVar("T")
-Item = TypeVar("Item", bound=ForgeItem)
 
 
 class ForgeRefusalError(PistageError):
@@ -162,7 +158,7 @@ class ForgeHttp:
                 raise RateLimitedError(f"{message}, to leave its rate limit to commit statuses", wait_s)
         self._writes.append(now)
 
-    async def fetch(self, kind: type[T], path: str, token: str, body: object = None) -> T:
+    async def fetch[T](self, kind: type[T], path: str, token: str, body: object = None) -> T:
         """Send a GET request, or a POST if there is a `body`, and parse the JSON response as `kind`.
 
         An empty `body`, such as `{}`, makes a POST request without content.
@@ -183,7 +179,9 @@ class ForgeHttp:
         """
         await self._request(method, path, token, body, pauses=pauses)
 
-    async def fetch_all(self, kind: type[Item], path: str, token: str, *, per_page: int, most: int) -> list[Item]:
+    async def fetch_all[Item: ForgeItem](
+        self, kind: type[Item], path: str, token: str, *, per_page: int, most: int
+    ) -> list[Item]:
         """Return the items of all pages. `path` must include a query that requests `per_page` items.
 
         Raises PistageError `too_large` if there are more than `most` items.
@@ -209,7 +207,7 @@ class ForgeHttp:
         by_id = {item.id: item for items in pages for item in items}  # an item may have appeared on two pages
         return list(by_id.values())
 
-    async def _fetch_page(self, kind: type[Item], path: str, token: str) -> _Page:
+    async def _fetch_page[Item: ForgeItem](self, kind: type[Item], path: str, token: str) -> _Page:
         """Fetch one page with a conditional request. GitHub does not count 304 responses against its rate limit."""
         page = self._pages.get(path)
         answer = await self._request("GET", path, token, None, etag=page.etag if page else "")
@@ -331,7 +329,7 @@ class ForgeHttp:
                 raise PistageError(Code.TOO_LARGE, message)
         return bytes(body)
 
-    def _parse(self, kind: type[T], path: str, answer: _Response) -> T:
+    def _parse[T](self, kind: type[T], path: str, answer: _Response) -> T:
         try:
             return validated_json(kind, answer.body)
         except InvalidValueError as problem:
@@ -396,7 +394,7 @@ def _error_message_in(body: bytes, token: str) -> str:
     """
     try:
         found = json.loads(body[: limits.MIB])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     if not isinstance(found, dict):
         return ""

@@ -80,5 +80,5 @@ def _seconds_of(date: tuple[Any, ...] | None) -> float:
     """Convert a parsed `Date` header to Unix time. Use our own clock if it is missing or invalid."""
     try:
         return time.time() if date is None else mktime_tz(date)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return time.time()

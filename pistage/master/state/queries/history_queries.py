@@ -8,13 +8,10 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Coroutine
 from sqlite3 import Row
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final
 
 from pistage.core.machine.history.compaction import DETAILS_BYTES
 from pistage.master.state.database import Snapshot
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 # `task_counts` is NULL until a run is compacted. A run's age counts from `postponed_to` if that is set, and otherwise
 # from its end.
@@ -25,7 +22,7 @@ ORDER BY COALESCE(postponed_to, finished_at) LIMIT ?
 """
 
 
-def reads_details(
+def reads_details[**P, T](
     query: Callable[Concatenate[Snapshot, str, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Snapshot, str, P], Coroutine[Any, Any, T]]:
     """Make a query function also work for a compacted run. Its first arguments must be `snapshot` and `run_id`."""

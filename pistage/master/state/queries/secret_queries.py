@@ -224,7 +224,7 @@ async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
     return [(project, name) for project, name in await snapshot.rows(sql, (at,))]
 
 
-def sources_with_given_secrets(state: Path) -> Generator[str, None, None]:
+def sources_with_given_secrets(state: Path) -> Generator[str]:
     """Yield each stored pipeline file that may refer to a secret that was submitted along with a run.
 
     The names of such secrets start with `SECRET_GIVEN`, so the files are searched for that text. This call blocks while

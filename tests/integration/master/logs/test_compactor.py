@@ -848,7 +848,7 @@ async def seal_all_there_is(group: replicas.Group, name: str) -> bool:
             return False
         await asyncio.to_thread(sealed.write, fresh, sources, codec=Codec.ZSTD)
         return await store.seal(replicas.RUN, replicas.ATTEMPT, fresh, seen)
-    except (PistageError, FileNotFoundError):  # the store has stopped, or the logs were truncated meanwhile
+    except PistageError, FileNotFoundError:  # the store has stopped, or the logs were truncated meanwhile
         return False
 
 

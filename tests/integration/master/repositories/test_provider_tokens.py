@@ -40,7 +40,7 @@ class Scene:
         self.replica.finish(f"of-{run_id}", self.fences[run_id])
         await run_ready_tasks()
 
-    async def at_forge(self, repository: Any) -> "Scene":
+    async def at_forge(self, repository: Any) -> Scene:
         return self
 
     async def create_token(self, forge_id: str, permissions: Mapping[str, str]) -> str:

@@ -36,7 +36,7 @@ class Machine:
     def notes(self, _: object) -> tuple[str, ...]:
         return ()
 
-    def executor(self, *_: object) -> "Machine":
+    def executor(self, *_: object) -> Machine:
         return self
 
     async def complaints(self) -> tuple[str, ...]:
@@ -62,7 +62,7 @@ class Machine:
 
     kill = resolve_tags = close
 
-    async def start(self, _: Context, command: StepCommand) -> "Process":
+    async def start(self, _: Context, command: StepCommand) -> Process:
         if not command.is_resumed:
             self.ran.append(command.script or "")
             await asyncio.sleep(self.start_s)

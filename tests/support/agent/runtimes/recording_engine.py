@@ -26,7 +26,7 @@ class RecordingEngine:
                 _, pending = await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
                 for one in pending:
                     one.cancel()
-        except* (ConnectionError, asyncio.IncompleteReadError):
+        except* ConnectionError, asyncio.IncompleteReadError:
             pass
         finally:
             writer.close()

@@ -63,7 +63,7 @@ class RegistryFront:
 
     @classmethod
     @asynccontextmanager
-    async def serving(cls, registry: str) -> AsyncIterator["RegistryFront"]:
+    async def serving(cls, registry: str) -> AsyncIterator[RegistryFront]:
         front = cls(registry)
         async with RawTestServer(front._answer) as server:
             front.address = f"127.0.0.1:{server.port}"

@@ -39,7 +39,7 @@ class TokenRegistry:
 
     @classmethod
     @asynccontextmanager
-    async def serving(cls) -> AsyncIterator["TokenRegistry"]:
+    async def serving(cls) -> AsyncIterator[TokenRegistry]:
         registry = cls()
         async with RawTestServer(registry._answer) as server:
             registry.address = f"127.0.0.1:{server.port}"

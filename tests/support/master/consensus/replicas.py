@@ -28,7 +28,7 @@ class Links:
         self.snapshots = 0
         self.during_transfer: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
 
-    def transport_of(self, node_id: str) -> "_Carrier":
+    def transport_of(self, node_id: str) -> _Carrier:
         return _Carrier(self, node_id)
 
 

@@ -40,7 +40,7 @@ SHORT_WAITS = ReplicationTiming(
 class OutputMaster:
     """The log replication of one master, which also acts as its cluster view and transport."""
 
-    def __init__(self, group: "Group", node_id: str, directory: Path, replicas: int, timing: ReplicationTiming) -> None:
+    def __init__(self, group: Group, node_id: str, directory: Path, replicas: int, timing: ReplicationTiming) -> None:
         self.group, self.node_id = group, node_id
         self.term = 0
         self.is_leading = False

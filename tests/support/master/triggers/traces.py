@@ -19,10 +19,10 @@ class Tree:
     """A span with its child spans. Those of phases are kept apart, because their presence depends on timing."""
 
     span: Span
-    children: list["Tree"] = field(default_factory=list)
-    phases: list["Tree"] = field(default_factory=list)
+    children: list[Tree] = field(default_factory=list)
+    phases: list[Tree] = field(default_factory=list)
 
-    def __truediv__(self, name: str) -> "Tree":
+    def __truediv__(self, name: str) -> Tree:
         (child,) = (one for one in self.children if one.span.name == name)
         return child
 

@@ -51,9 +51,9 @@ class Machine:
 class Master(simulated_masters.Master):
     """A simulated master with its own machine, and the real `MasterClock` and `CronTrigger`."""
 
-    group: "Group"
+    group: Group
 
-    def __init__(self, group: "Group") -> None:
+    def __init__(self, group: Group) -> None:
         super().__init__(group)
         self.machine, self.name = Machine(group), f"m{len(group.machines)}"
         group.machines[self.name] = self.machine

@@ -71,7 +71,7 @@ class World:
 class Master(simulated_masters.Master):
     """A simulated replica with the real `Notifier`."""
 
-    def __init__(self, group: "Group") -> None:
+    def __init__(self, group: Group) -> None:
         super().__init__(group)
         self.service = self.notices = Notifier(self, group.world, rng=random.Random(1))  # type: ignore[arg-type]
 

@@ -77,7 +77,7 @@ def _extents_in_tar(path: Path) -> dict[str, _Extent]:
     try:
         with tarfile.open(path, "r:") as archive:
             members = {posixpath.normpath(member.name): member for member in islice(archive, _MEMBERS_MAX)}
-    except (tarfile.TarError, ValueError):
+    except tarfile.TarError, ValueError:
         raise RegistryError("it is not a complete tar archive; if it is compressed, decompress it") from None
     extents = {
         name: _Extent(path, member.offset_data, member.size) for name, member in members.items() if member.isreg()

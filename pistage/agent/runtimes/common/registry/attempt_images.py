@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin
 from pistage.agent.runtimes.common.pulls import AttemptPulls, PullProgress
@@ -17,16 +17,14 @@ from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import digest_in, registry_of
 from pistage.wire import Assign
 
-Image_co = TypeVar("Image_co", covariant=True)
-
 #: Returns the credentials for a pull, or None if there are none.
 FindLogin = Callable[[], Awaitable[RegistryAuth | None]]
 
 
-class PulledImages(Protocol[Image_co]):
+class PulledImages[Image](Protocol):
     """A runtime's local image store, which pulls missing images."""
 
-    async def ensure(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None) -> Image_co:
+    async def ensure(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None) -> Image:
         """Return an image, pulling it if it is missing.
 
         Without `auth`, credentials come from `find_login`, which is called only if they are needed. Raises
@@ -43,7 +41,7 @@ class PulledImages(Protocol[Image_co]):
         """Discard cached information about the image, so that the next request checks for it again."""
 
 
-class AttemptImages(Generic[Image_co]):
+class AttemptImages[Image]:
     """Provides the images for one attempt's containers, and pulls those that are missing.
 
     `images` is the agent's local image store. Registry credentials are fetched for each request and never stored.
@@ -56,7 +54,7 @@ class AttemptImages(Generic[Image_co]):
 
     def __init__(
         self,
-        images: PulledImages[Image_co],
+        images: PulledImages[Image],
         assign: Assign,
         fetch_login: FetchLogin,
         tags: AttemptTags | None = None,
@@ -87,7 +85,7 @@ class AttemptImages(Generic[Image_co]):
                 *(resolve(self._tags, name, auth) for name, auth in self._tags.used_images().items())
             )
 
-    async def ensure(self, name: str, auth: RegistryAuth | None) -> Image_co:
+    async def ensure(self, name: str, auth: RegistryAuth | None) -> Image:
         """Return the image `name`, pulling it if needed.
 
         Every call in this attempt gets the same image, even if the tag moves.
@@ -113,7 +111,7 @@ class AttemptImages(Generic[Image_co]):
         store_can_find_pin = digest_in(pin) or self._takes_ids
         return pin if store_can_find_pin else name
 
-    async def _ensure(self, name: str, reference: str, auth: RegistryAuth | None) -> Image_co:
+    async def _ensure(self, name: str, reference: str, auth: RegistryAuth | None) -> Image:
         """Return the image `reference`, pulling it if needed. `name` is what the pipeline calls the image."""
         logins = AttemptLogins(self._assign, self._fetch_login)
         async with self.pulls.waiting_for(name, self._images.progress_of(reference)):

@@ -8,7 +8,7 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import aiohttp
 from yarl import URL
@@ -38,8 +38,6 @@ from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.core.values.text import truncate_end
 from pistage.value import Mutable, field
-
-T = TypeVar("T")
 
 _HEADER_BYTES_MAX: Final = 65_536  # a signed URL in a redirect can exceed the default of 8 KiB
 _REQUESTS_AT_ONCE: Final = 100  # further requests wait for a connection, within their timeout
@@ -186,7 +184,7 @@ class RegistryClient:
         except RegistryError as error:
             return truncate_end(mask_password(str(error), auth), 600)
 
-    async def _with_retries(
+    async def _with_retries[T](
         self, reference: ImageReference, auth: RegistryAuth | None, fetch: Callable[[ImageRepository], Awaitable[T]]
     ) -> T:
         repository = self.repository(reference, auth)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta
 
@@ -35,7 +35,6 @@ _OLDER.update({"arm/v7": ("arm/v6", "arm/v5"), "arm/v6": ("arm/v5",)})
 _DEFAULT_VARIANTS: Final = {"amd64": "v1", "arm64": "v8", "arm": "v7"}
 _MANIFESTS_MAX: Final = 16  # the most manifests fetched to find one image
 
-Document = TypeVar("Document")
 #: Fetches the content with a given digest.
 FetchBlob = Callable[[str], Awaitable[bytes]]
 _Count = Annotated[int, Meta(ge=0, lt=2**63), MAY_BE_UNKNOWN]
@@ -158,7 +157,7 @@ class ImageManifest(Model):
         return self.config
 
 
-def read_document(kind: type[Document], what: str, content: bytes) -> Document:
+def read_document[Document](kind: type[Document], what: str, content: bytes) -> Document:
     """Parse a JSON document, such as an image manifest, into an instance of the class `kind`.
 
     Parsing follows the rules of Go's JSON decoder, which container engines use. Raises RegistryError if the document is

@@ -32,7 +32,7 @@ def decode_for(kind: object, content: bytes) -> object:
     """
     try:
         return _decode_field(kind, [json.loads(content.decode(errors="replace"), object_pairs_hook=tuple)])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidValueError("expected JSON") from None
 
 

@@ -36,7 +36,7 @@ def is_same_image(one: dict[str, bytes], other: dict[str, bytes]) -> bool:
     """Return whether two results of `read_documents` differ at most in what BuildKit's cache loses."""
     try:
         return [*map(_comparable, one.values())] == [*map(_comparable, other.values())]
-    except (ValueError, TypeError, AttributeError, RecursionError):  # the engine is not trusted
+    except ValueError, TypeError, AttributeError, RecursionError:  # the engine is not trusted
         return False
 
 

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 import aiohttp
 
@@ -14,8 +14,7 @@ from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.background import fail_future, finish_even_if_cancelled, running, wait_at_most
 from pistage.value import Frozen
 
-T = TypeVar("T")
-_Request = Callable[[aiohttp.ClientSession], Awaitable[T]]
+type _Request[T] = Callable[[aiohttp.ClientSession], Awaitable[T]]
 
 #: How long a connection is used, however busy it is. After a DNS change, the old server may still report old digests.
 LIFETIME_S: Final = 300.0
@@ -45,7 +44,7 @@ class KeptConnections:
         self._idle: dict[aiohttp.ClientSession, _SessionFacts] = {}  # least recently used first
         self._busy: set[aiohttp.ClientSession] = set()
 
-    async def send(self, origin: str, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]) -> T:
+    async def send[T](self, origin: str, ask: Callable[[aiohttp.ClientSession], Awaitable[T]]) -> T:
         """Call `ask` with a session for the registry at `origin`, and return its result, which must not be None.
 
         A NAT or firewall may drop an idle connection without telling either end. So if a kept session fails or is
@@ -64,7 +63,7 @@ class KeptConnections:
     def _idle_for(self, origin: str) -> list[aiohttp.ClientSession]:
         return [session for session, facts in self._idle.items() if facts.origin == origin]
 
-    async def _try_idle(self, origin: str, ask: _Request[T]) -> T | None:
+    async def _try_idle[T](self, origin: str, ask: _Request[T]) -> T | None:
         """Call `ask` with the most recently used session. Return None if a new connection should be tried."""
         idle_sessions = self._idle_for(origin)
         if not idle_sessions:  # a concurrent check has taken the last one
@@ -77,7 +76,7 @@ class KeptConnections:
                 return None
             raise
 
-    async def _replace_idle(self, sessions: list[aiohttp.ClientSession], origin: str, ask: _Request[T]) -> T:
+    async def _replace_idle[T](self, sessions: list[aiohttp.ClientSession], origin: str, ask: _Request[T]) -> T:
         """Close those of `sessions` that are still idle, and call `ask` with a new session.
 
         They have been idle for longer than the session that has failed or is slow, so they are probably broken too.
@@ -85,10 +84,10 @@ class KeptConnections:
         await self._close(*(session for session in sessions if session in self._idle))
         return await self._use_new(origin, ask)
 
-    async def _use_new(self, origin: str, ask: _Request[T]) -> T:
+    async def _use_new[T](self, origin: str, ask: _Request[T]) -> T:
         return await self._use(self._open_session(), _SessionFacts(origin=origin, opened_s=time.monotonic()), ask)
 
-    async def _use(self, session: aiohttp.ClientSession, facts: _SessionFacts, ask: _Request[T]) -> T:
+    async def _use[T](self, session: aiohttp.ClientSession, facts: _SessionFacts, ask: _Request[T]) -> T:
         """Call `ask` with `session`, and keep the session only if the registry has answered."""
         self._busy.add(session)
         has_answered = False
@@ -119,7 +118,7 @@ class KeptConnections:
             await finish_even_if_cancelled(asyncio.gather(*(session.close() for session in sessions)))
 
 
-async def hedged(quick: Callable[[], Awaitable[T | None]], sure: Callable[[], Awaitable[T]]) -> T:
+async def hedged[T](quick: Callable[[], Awaitable[T | None]], sure: Callable[[], Awaitable[T]]) -> T:
     """Make a hedged request: call `quick`, and also `sure` once `quick` has given up or has taken half a second.
 
     `quick` returns None to give up. Otherwise the call that ends first decides the outcome: its result is returned or

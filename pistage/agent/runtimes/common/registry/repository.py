@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from string import punctuation
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 from urllib.parse import quote
 
 import aiohttp
@@ -50,8 +50,6 @@ from pistage.core.values.text import truncate_end
 from pistage.errors import PistageError
 from pistage.validation import InvalidValueError, Model
 from pistage.value import Frozen, replace
-
-T = TypeVar("T")
 
 _TRIES: Final = 3
 _NESTING_MAX: Final = 8  # levels of indexes in an image that is pushed
@@ -313,7 +311,7 @@ class ImageRepository:
             return None
 
 
-async def with_retries(work: Callable[[], Awaitable[T]]) -> T:
+async def with_retries[T](work: Callable[[], Awaitable[T]]) -> T:
     """Call `work`, and call it again after a RegistryError that may be temporary."""
     for tried in range(1, _TRIES):
         try:

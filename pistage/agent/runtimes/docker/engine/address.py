@@ -79,7 +79,7 @@ def permission_error(address: str) -> PistageError | None:
     remedy = "run as a user who may open it"
     try:
         group = Path(path).group()
-    except (PermissionError, KeyError):  # a parent directory is inaccessible, or the socket's group has no name
+    except PermissionError, KeyError:  # a parent directory is inaccessible, or the socket's group has no name
         pass
     except OSError:  # the problem is not a permission; for example, the socket does not exist
         return None
@@ -186,5 +186,5 @@ def _read_json(file: Path) -> dict[str, Any]:
         return dict(json.loads(file.read_bytes().strip() or b"{}"))
     except OSError:
         return {}
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise PistageError(Code.USAGE, f"{file} is not a JSON object", hint="repair it, or set DOCKER_HOST") from None

@@ -154,7 +154,7 @@ class Engine:
         try:
             oldest = _parse_api_version(version.get("MinAPIVersion") or "0.0")
             newest = _parse_api_version(version["ApiVersion"])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise EngineGoneError("it reports no valid API version") from None
         # Use `_API_VERSION_MAX`, or the nearest version in the engine's range from `oldest` to `newest`.
         preferred = max(oldest, _API_VERSION_MAX)
@@ -173,7 +173,7 @@ class Engine:
         ):
             try:
                 return dict(json.loads(await response.read()))
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 raise EngineGoneError(f"its answer to /{path} is not a JSON object") from None
 
     async def close(self) -> None:
@@ -228,7 +228,7 @@ class Engine:
         midpoint_ns = (before_ns + time.time_ns()) // 2  # the best guess of when the engine read its clock
         try:
             engine_time = datetime.fromisoformat(str(info["SystemTime"]))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return 0
         return int(engine_time.timestamp() * 1_000_000) * 1_000 - midpoint_ns
 

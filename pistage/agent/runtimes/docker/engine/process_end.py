@@ -36,7 +36,7 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
         descriptor = _pidfd_open(pid)
     except ProcessLookupError:
         return True
-    except (OSError, KeyError, TypeError, ValueError, EngineError, EngineGoneError):
+    except OSError, KeyError, TypeError, ValueError, EngineError, EngineGoneError:
         return False
     try:
         if not _is_of(pid, container):

@@ -10,13 +10,11 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.core.plans.plan import FailureClass
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +57,7 @@ def is_shortage(error: EngineError | int) -> bool:
     return any(phrase in error.message.lower() for phrase in (*_PHRASES, _MISSING_DRIVER))
 
 
-async def retry_during_shortage(call: Callable[[], Awaitable[T]]) -> T:
+async def retry_during_shortage[T](call: Callable[[], Awaitable[T]]) -> T:
     """Retry `call` while the engine is out of resources. Raise `ExecutionError` (`lost`) after `SHORTAGE_TIMEOUT_S`."""
     deadline = time.monotonic() + SHORTAGE_TIMEOUT_S
     has_warned = False

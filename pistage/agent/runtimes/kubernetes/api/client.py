@@ -116,7 +116,7 @@ class KubernetesApi:
         with _ignoring_status(HTTPStatus.NOT_FOUND):
             await self.call("DELETE", self.path_of(kind, name), options)
 
-    async def pages(self, kind: str, query: Mapping[str, str]) -> AsyncGenerator[Manifest, None]:
+    async def pages(self, kind: str, query: Mapping[str, str]) -> AsyncGenerator[Manifest]:
         """Yield the pages of a list request, each with its `items`."""
         token = ""
         while True:
@@ -173,7 +173,7 @@ class KubernetesApi:
                 await self._check(response, credentials)
                 return _manifest_in(await response.read())
 
-    async def watch(self, kind: str, query: Mapping[str, str]) -> AsyncGenerator[tuple[str, Manifest], None]:
+    async def watch(self, kind: str, query: Mapping[str, str]) -> AsyncGenerator[tuple[str, Manifest]]:
         """Yield the type and object of each watch event, for about a minute.
 
         Raise `KubernetesError` (410) if the query's resource version is too old.

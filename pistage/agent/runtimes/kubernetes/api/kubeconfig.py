@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import yaml
 from msgspec import Meta
@@ -67,7 +67,6 @@ class UserEntry(_Entry):
 #: Unsupported keys of a kubeconfig user. They are rejected, because ignoring them would change the agent's identity.
 _UNSUPPORTED_KEYS: Final = ("auth-provider", "username", "as", "as-uid", "as-groups")
 _PATH_KEYS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
-Entry = TypeVar("Entry", ServerEntry, UserEntry)
 
 
 class ApiAccess(Frozen):
@@ -199,7 +198,7 @@ def _resolved(entry: dict[str, Any], directory: Path) -> dict[str, Any]:
     return entry
 
 
-def _checked(kind: type[Entry], entry: Mapping[str, Any]) -> Entry:
+def _checked[Entry: (ServerEntry, UserEntry)](kind: type[Entry], entry: Mapping[str, Any]) -> Entry:
     try:
         return kind.model_validate(entry)
     except InvalidValueError as error:

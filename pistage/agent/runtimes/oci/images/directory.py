@@ -21,7 +21,7 @@ import time
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from pistage.agent.directory import try_lock
 from pistage.agent.runtimes.common.registry.documents import ImageContents, ImageLayer
@@ -29,8 +29,6 @@ from pistage.agent.runtimes.common.registry.references import ImageReference
 from pistage.validation import InvalidValueError, Model
 from pistage.wire import new_id
 from pistage.wire.clock import boot_id
-
-Record = TypeVar("Record", bound=Model)
 
 _LOCK_WAIT_MAX_S = 60.0
 _LOCK_AGAIN_S = 0.002
@@ -330,10 +328,10 @@ def _hashed(text: str) -> str:
     return hashlib.sha256(os.fsencode(text)).hexdigest()
 
 
-def _load(kind: type[Record], file: Path) -> Record | None:
+def _load[Record: Model](kind: type[Record], file: Path) -> Record | None:
     try:
         return kind.model_validate_json(file.read_bytes())
-    except (FileNotFoundError, InvalidValueError):  # a power loss may leave the file empty
+    except FileNotFoundError, InvalidValueError:  # a power loss may leave the file empty
         return None
 
 

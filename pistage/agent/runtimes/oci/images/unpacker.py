@@ -461,7 +461,7 @@ class _Tree:
             if stat.S_IFMT(os.lstat(target, dir_fd=fd).st_mode) in {stat.S_IFDIR, stat.S_IFCHR}:
                 raise FileNotFoundError  # rejected below, like a missing target
             os.link(target, name, src_dir_fd=fd, dst_dir_fd=parent, follow_symlinks=False)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise _refused(member, "a hard link to something that is not a file of this layer") from None
         finally:
             os.close(fd)

@@ -71,7 +71,7 @@ def container_resolver_settings(forwarder: str, root: Path = Path("/")) -> str:
         file = (root / "etc/resolv.conf").resolve()
         is_seen = any(file.is_relative_to(root / top) for top in ("etc", "run"))
         return resolver_settings(file.read_text(encoding="utf-8", errors="replace"), forwarder if is_seen else "")
-    except (OSError, RuntimeError):  # before Python 3.13, a symlink loop raises RuntimeError
+    except OSError:
         return resolver_settings("", forwarder)
 
 

@@ -78,7 +78,7 @@ class Agent:
             cast(Engine, engine), "c", cast(Any, notes), "1", loses_newlines=False, outlives_engine=False
         )
 
-    def again(self) -> "Agent":
+    def again(self) -> Agent:
         return Agent(self.engine, self.notes, self.store, is_new=False)
 
     async def attached(self, stream: int, data: bytes, heard: dict[int, ReceivedOutput]) -> None:

@@ -9,17 +9,18 @@ import os
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
+lazy import ssl
 
 from pistage import platforms
 from pistage.core.values.pem import certificates_in, pem_in
 from pistage.core.values.text import NoTextError, decode_source, decode_text, describe_character, strip_invisible
 from pistage.errors import Code, PistageError
+lazy from pistage.core.values.documents import read_tree
+lazy from pistage.core.values.nodes import MapNode, UnreadableError
 
 if TYPE_CHECKING:
-    import ssl
     from collections.abc import Callable
 
-    from pistage.core.values.nodes import MapNode
 
 _MAPPING_BYTES_MAX: Final = 8 << 20  # same as the size limit of a request
 _PEM_HINT: Final = (
@@ -76,9 +77,6 @@ def read_mapping(
     Errors are raised as `PistageError` with `code`, and give the line and column. `warn` is called with a message for
     each value that probably does not mean what its author intended.
     """
-    from pistage.core.values.documents import read_tree
-    from pistage.core.values.nodes import MapNode, UnreadableError
-
     data = read_bytes(file, what=what, code=code, bytes_max=_MAPPING_BYTES_MAX + 1)
     if len(data) > _MAPPING_BYTES_MAX:
         message = f"{display_name(file, what)} has more than {_MAPPING_BYTES_MAX >> 20} MiB"
@@ -142,8 +140,6 @@ def tls_trusting(bundle: str | bytes, *, what: str = "the CA certificate", code:
 
     An empty `bundle` selects the system's trust store. Raise `PistageError` with `code` if it is not valid PEM.
     """
-    import ssl
-
     if not bundle:
         return ssl.create_default_context()
     with suppress(ssl.SSLError):

@@ -13,6 +13,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, Final
+lazy import ctypes
+lazy import fcntl
+lazy import msvcrt
+lazy import socket
+lazy import tempfile
 
 IS_LINUX = sys.platform == "linux"
 IS_MACOS = sys.platform == "darwin"
@@ -49,8 +54,6 @@ def boottime_ns() -> int:
 def read_boot_id() -> str:
     """Return the id of the machine's current boot, or "" if it is unknown."""
     if IS_MACOS:
-        import ctypes
-
         found = ctypes.create_string_buffer(64)
         size = ctypes.c_size_t(64)
         if sysctl := getattr(ctypes.CDLL(None), "sysctlbyname", None):
@@ -70,8 +73,6 @@ def sync_file(fd: int) -> None:
 
 def _is_fully_synced(fd: int) -> bool:
     """Flush a file and the drive's cache. Return False if that is unsupported, as on a network file system."""
-    import fcntl
-
     if not hasattr(fcntl, "F_FULLFSYNC"):
         return False
     try:
@@ -105,8 +106,6 @@ def chmod_reference(fd: int, mode: int) -> None:
 @contextmanager
 def private_file(text: str) -> Iterator[str]:
     """Yield the path of a temporary file with `text`, which only this user can read. Linux keeps it in memory."""
-    import tempfile
-
     if not IS_LINUX:
         with tempfile.TemporaryDirectory() as directory:
             (path := Path(directory, "file")).write_text(text, encoding="utf-8")
@@ -120,8 +119,6 @@ def private_file(text: str) -> Iterator[str]:
 
 def open_memory_file(name: str) -> IO[bytes]:
     """Open a new file for writing that is in memory and has no path. This needs Linux."""
-    import tempfile
-
     if hasattr(os, "memfd_create"):  # missing in conda's builds of Python
         return os.fdopen(os.memfd_create(name), "wb")
     return tempfile.TemporaryFile(dir="/dev/shm")
@@ -129,8 +126,6 @@ def open_memory_file(name: str) -> IO[bytes]:
 
 def set_tcp_options(connection: Any, **options: int) -> None:
     """Set those TCP options of a socket that this system has. The keywords are Linux's names without `TCP_`."""
-    import socket
-
     for name, value in options.items():
         known = "TCP_KEEPALIVE" if IS_MACOS and name == "KEEPIDLE" else f"TCP_{name}"
         if hasattr(socket, known):
@@ -143,16 +138,12 @@ def try_lock(fd: int, *, is_shared: bool = False) -> bool:
     On Windows every lock is exclusive, and other processes cannot read the file's first byte.
     """
     if sys.platform == "win32":
-        import msvcrt
-
         os.lseek(fd, 0, os.SEEK_SET)
         try:
             msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
         except PermissionError:
             return False
         return True
-    import fcntl
-
     try:
         fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -173,8 +164,6 @@ def describe_os_error(error: OSError) -> str:
     if error.errno is None:
         return str(error) or type(error).__name__
     if sys.platform == "win32" and (error.winerror or error.errno in _WINSOCK_ERRORS):
-        import ctypes
-
         # Most Windows errors have EINVAL as their errno, such as a refused connection in asyncio.
         return ctypes.FormatError(error.winerror or error.errno).rstrip(". \r\n").lower()
     return os.strerror(error.errno).lower()
@@ -212,9 +201,6 @@ def change_console_mode(fd: int, *, enable: int = 0, disable: int = 0) -> int | 
     Return None if `fd` is not a console, or if the console lacks a flag.
     """
     if sys.platform == "win32":
-        import ctypes
-        import msvcrt
-
         kernel = ctypes.windll.kernel32
         handle = ctypes.c_void_p(msvcrt.get_osfhandle(fd))
         mode = ctypes.c_ulong()

@@ -23,6 +23,7 @@ from typing import (
     TypeVar,
     dataclass_transform,
 )
+lazy import dataclasses
 
 from msgspec import NODEFAULT, Struct, StructMeta, field
 from msgspec.structs import asdict, astuple, fields
@@ -190,8 +191,6 @@ def dataclass_fields_of(kind: type[Struct]) -> dict[str, Any]:
 
     The struct's tag, if it has one, appears as a field named `kind`.
     """
-    import dataclasses  # noqa: PLC0415  # slow to import, and most commands do not need it
-
     tag = kind.__struct_config__.tag
     described: list[Any] = []  # for `make_dataclass`: each field as (name, type, options), or only its name
     if tag is not None:

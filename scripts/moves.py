@@ -170,7 +170,8 @@ def import_text(node: ast.ImportFrom, moves: Moves, renamed: dict[str, str]) -> 
         called = alias.asname or renamed.get(alias.name, alias.name)
         is_reexported = alias.asname == alias.name
         wanted.setdefault(module, []).append(name if name == called and not is_reexported else f"{name} as {called}")
-    lines = [f"from {module} import {', '.join(names)}" for module, names in wanted.items()]
+    keyword = "lazy from" if node.is_lazy else "from"
+    lines = [f"{keyword} {module} import {', '.join(names)}" for module, names in wanted.items()]
     return "" if lines == [ast.unparse(node)] else ("\n" + " " * node.col_offset).join(lines)
 
 

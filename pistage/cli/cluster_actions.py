@@ -12,13 +12,13 @@ from pistage.client import Client
 from pistage.client.blocking import run_blocking
 from pistage.client.sockets import SocketNetwork
 from pistage.errors import Code, PistageError
+lazy from pistage.core.definition import ActionText, Catalogue
 
 if TYPE_CHECKING:
     from pistage.api_types.common import Finding
     from pistage.cli.connection import Target
     from pistage.config.client import ClientConfig
     from pistage.config.layers import Config
-    from pistage.core.definition import ActionText, Catalogue
 
 _PATIENCE_S: Final = 1.0  # short, so that an unreachable cluster does not delay checking a file
 
@@ -29,8 +29,6 @@ def with_cluster_actions(config: Config[ClientConfig], here: Catalogue) -> Catal
 
     If a request to the cluster fails, one warning is printed and only `here` is used from then on.
     """
-    from pistage.core.definition import Catalogue
-
     found = run_blocking(find(config))
     if found is None:
         return here
@@ -67,8 +65,6 @@ class _Cluster:
         self._has_failed = False
 
     def action(self, name: str) -> ActionText | None:
-        from pistage.core.definition import ActionText
-
         response = self._ask(lambda client: client.fetch_action(name))
         if response is None:
             return None

@@ -13,9 +13,13 @@ from click.shell_completion import CompletionItem
 from pistage.cli.arguments import options
 from pistage.client.blocking import run_blocking
 from pistage.errors import PistageError
+lazy from pistage.cli.connection import find
+lazy from pistage.client import Client
+lazy from pistage.client.sockets import SocketNetwork
+lazy from pistage.predefined import examples
 
 if TYPE_CHECKING:
-    from pistage.client import Client, Page
+    from pistage.client import Page
 
 _RUNS_MAX: Final = 100
 _RUN_STATES: Final = ("queued", "running", "succeeded", "failed", "cancelled", "lost")
@@ -68,8 +72,6 @@ def complete_state(context: Context, parameter: Parameter, begun: str) -> list[C
 
 def complete_example(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
     """Complete the name of a bundled example."""
-    from pistage.predefined import examples
-
     return [CompletionItem(one.name, help=one.about) for one in examples() if one.name.startswith(begun)]
 
 
@@ -92,10 +94,6 @@ def _fetch_items(context: Context, fetch: Fetch) -> list[dict[str, Any]]:
     Connection options that the user has already typed, such as `--server`, apply. Return an empty list if no cluster is
     running or the request fails.
     """
-    from pistage.cli.connection import find  # Imported here so that commands that need no cluster start faster.
-    from pistage.client import Client
-    from pistage.client.sockets import SocketNetwork
-
     flags = _typed_connection_options(context)
     config_file = flags.pop("config_file", None)
     server = flags.get("server") or ""

@@ -35,6 +35,7 @@ from pistage.config.layers import read_authority, read_token
 from pistage.config.local_mounts import open_paths as open_to_agent
 from pistage.errors import Code, PistageError
 from pistage.files import read_token_file
+lazy from pistage.cli.process.memory import long_lived
 
 if TYPE_CHECKING:
     from pistage.api_types.runs import RunHead
@@ -231,8 +232,6 @@ async def find(config: Config[ClientConfig]) -> Target | None:
 
 async def _connect_as_owner(stack: AsyncExitStack, request: _LocalRequest) -> Connection:
     """Start an embedded cluster as its owner, and connect to it. Closing `stack` shuts it down."""
-    from pistage.cli.process.memory import long_lived
-
     # Imported here because only the owner of an embedded cluster needs these modules.
     with long_lived():
         import asyncio

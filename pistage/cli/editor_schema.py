@@ -12,10 +12,14 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+lazy import http.client
+lazy import urllib.error
+lazy import urllib.request
 
 from pistage.cli.arguments.options import load_client
 from pistage.cli.screen import stdio, terminal
 from pistage.errors import PistageError
+lazy from pistage.core.definition.keys.json_schema import definition_schema
 
 SCHEMA_FILE: Final = "pistage.schema.json"
 _ROUTE: Final = "/api/v1/schema/definition"
@@ -32,8 +36,6 @@ class EditorSchema:
 
     def provide_for(self, file: Path) -> None:
         """Write the schema next to the new pipeline `file`, unless the server provides it or a copy exists."""
-        from pistage.core.definition.keys.json_schema import definition_schema
-
         copy = file.with_name(SCHEMA_FILE)
         if self._url or os.path.lexists(copy):
             return
@@ -53,10 +55,6 @@ def _served_url() -> str | None:
     An editor has no token and does not know the cluster's own CA, so the test request uses neither. It also fails on
     masters older than 0.5.0, which require a token.
     """
-    import http.client
-    import urllib.error
-    import urllib.request
-
     with suppress(PistageError, OSError, ValueError, http.client.HTTPException):
         servers = load_client(None, {}).settings.server
         if not servers:

@@ -17,6 +17,7 @@ from pistage.cli.arguments.parsed import ParsedParamType
 from pistage.cli.screen import stdio
 from pistage.core.limits import HOLD_MAX_S
 from pistage.core.runtimes import RUNTIMES
+lazy from pistage.core.values.durations import seconds_of
 
 if TYPE_CHECKING:
     from pistage.cli.connection import Connection
@@ -99,8 +100,6 @@ def fresh_option(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _hold_s_of(text: str) -> int:
-    from pistage.core.values.durations import seconds_of
-
     seconds = seconds_of(text.strip())
     if seconds is None or not 1 <= seconds <= HOLD_MAX_S:
         raise ValueError(f"expected a duration from 1s to {HOLD_MAX_S // 3600}h, such as 30m, got {text[:50]!r}")

@@ -9,15 +9,19 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import hashlib
 
 from pistage.cli.screen import stdio
 from pistage.config.converters import expand_home
 from pistage.errors import Code, PistageError
 from pistage.files import display_name, read_mapping, read_text
-
-if TYPE_CHECKING:
-    from pistage.core.definition import ActionText, Catalogue
+lazy from pistage.core.definition import ActionText, Catalogue, lint_pipeline, script_document
+lazy from pistage.core.plans.languages import DEFAULTS, detected
+lazy from pistage.core.plans.secrets import SECRET_NAME
+lazy from pistage.core.values.json_writer import to_request
+lazy from pistage.core.values.parameters import value_of, value_of_flag
+lazy from pistage.predefined import predefined_actions
 
 _SUFFIXES = frozenset({".yaml", ".yml", ".json"})
 _DOTS = frozenset({".", ".."})
@@ -62,8 +66,6 @@ def inputs_of(
     """
     body: dict[str, Any] = {}
     if parameters:
-        from pistage.core.values.json_writer import to_request
-
         body["with"] = to_request(parameters)
     if start_node is not None:
         body["start_node"] = start_node
@@ -88,9 +90,6 @@ def _definition_in(file: str, script_name: str | None) -> tuple[bool, str]:
     may_be_script = bool(suffix) or text.startswith("#!")
     if suffix in _SUFFIXES or not may_be_script:
         return False, text
-    from pistage.core.definition import script_document
-    from pistage.core.plans.languages import DEFAULTS, detected
-
     language = detected(text, file, DEFAULTS)
     if language is None:
         return False, text
@@ -144,8 +143,6 @@ def parameters(pairs: Sequence[str], files: Sequence[Path]) -> dict[str, Any]:
     """
     if not files and not pairs:
         return {}
-    from pistage.core.values.parameters import value_of, value_of_flag
-
     given: dict[str, Any] = {}
     for file in files:
         node = read_mapping(file, what="--with-file", warn=functools.partial(stdio.print_message, fg="yellow"))
@@ -162,8 +159,6 @@ def _stored_secret(text: str) -> dict[str, str] | None:
     """Parse `{from_secret: NAME}` into a mapping. Return None for any other string."""
     if "from_secret" not in text:
         return None
-    from pistage.core.plans.secrets import SECRET_NAME
-
     # The key and the name may each be quoted: groups 1 and 2 are their quotes, and group 3 is the name.
     quoted = rf"""\s*\{{\s*(["']?)from_secret\1\s*:\s*(["']?)({SECRET_NAME})\2\s*\}}\s*"""
     found = re.fullmatch(quoted, text)
@@ -186,9 +181,6 @@ def local_actions(directory: Path | None) -> Catalogue:
 
     Other YAML and JSON files are ignored. Unreadable files are reported only when an action is not found.
     """
-    from pistage.core.definition import ActionText, Catalogue
-    from pistage.predefined import predefined_actions
-
     # Maps each action's name to its text and whether it is predefined.
     texts = {name: (text, True) for name, text in predefined_actions().items()}
     unreadable: list[str] = []
@@ -206,8 +198,6 @@ def local_actions(directory: Path | None) -> Catalogue:
             unreadable.append(f"{file}: {problem}")
 
     def look_up(name: str) -> ActionText | None:
-        import hashlib
-
         found = texts.get(name)
         if found is None:
             while unreadable:  # empty the list, so that each file is reported only once
@@ -233,8 +223,6 @@ def _name_in(text: str) -> tuple[str | None, str]:
 
     The name is None if the text is not a pipeline. The error is "" unless the text could not be parsed.
     """
-    from pistage.core.definition import lint_pipeline
-
     found = lint_pipeline(text, actions=None, is_stored=True)
     if found.dialect is not None:  # it was recognized as a pipeline file
         return found.name, ""

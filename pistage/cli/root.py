@@ -9,6 +9,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+lazy import traceback
 
 import click
 
@@ -20,6 +21,8 @@ from pistage.cli.screen import terminal
 from pistage.cli.screen.exit_errors import INTERRUPTED, expected_error
 from pistage.errors import Code, PistageError
 from pistage.platforms import IS_WINDOWS, is_closed_pipe
+lazy from pistage.cli.screen import findings
+lazy from pistage.cli.screen.windows_startup import prepare_windows_process
 
 CLOSED_PIPE: Final = 141  # the shell's exit code for a process killed by SIGPIPE
 #: The meaning of each exit code, for the manual. `errors.TABLE` maps each error to its exit code.
@@ -215,8 +218,6 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Run the program and exit with its exit code."""
     gc.disable()  # until the command is called: imports create no garbage to collect
     if IS_WINDOWS:
-        from pistage.cli.screen.windows_startup import prepare_windows_process
-
         prepare_windows_process()
     terminal.accept_all_characters()
     _settle_home()
@@ -308,8 +309,6 @@ def _report_error(error: BaseException) -> int:
             code = INTERRUPTED
         case _:
             if (known := expected_error(error)) is None:  # a bug must not be mistaken for a failed run
-                import traceback
-
                 traceback.print_exception(error)
                 known = PistageError(Code.INTERNAL, f"internal error: {error!r}", hint="please report the lines above")
             _show(known)
@@ -318,8 +317,6 @@ def _report_error(error: BaseException) -> int:
 
 
 def _show(error: PistageError) -> None:
-    from pistage.cli.screen import findings
-
     found = findings.of(error)
     for finding in found:
         terminal.echo(findings.line(finding, str(error.details.get("file", ""))), err=True)

@@ -15,6 +15,7 @@ import sys
 import time
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self
+lazy import shlex
 
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import request_lines
@@ -27,6 +28,7 @@ from pistage.cli.screen.task_tree import TaskTree
 from pistage.client import Chunk, Event, Gap, Selection
 from pistage.core.backoff import BackoffDelay
 from pistage.errors import Code, PistageError
+lazy from pistage.cli.screen.live import LiveScreen
 
 if TYPE_CHECKING:
     from pistage.api_types.runs import Step, Task
@@ -316,8 +318,6 @@ def _is_waiting_for_agent(task: Task) -> bool:
 def _default_screen(progress: RunProgress, *, is_live: bool) -> Screen:
     if not is_live:
         return PlainScreen(progress, is_single=progress.is_single())
-    from pistage.cli.screen.live import LiveScreen
-
     return LiveScreen(progress)
 
 
@@ -429,6 +429,4 @@ def _tasks_of(run: Run) -> list[Task]:
 
 
 def _shell_quoted(title: str) -> str:
-    import shlex
-
     return shlex.quote(title)

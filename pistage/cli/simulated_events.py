@@ -14,13 +14,20 @@ import click
 from pistage.cli.screen import terminal
 from pistage.cli.screen.task_tree import TaskTree
 from pistage.errors import Code, PistageError
+lazy from pistage.cli import references
+lazy from pistage.cli.connection import call_cluster
+lazy from pistage.cli.local.working_tree import merge_base
+lazy from pistage.cli.run_follower import failed_step_in
+lazy from pistage.core import codec
+lazy from pistage.core.plans.git import GitEvent, SimulatedEvent
+lazy from pistage.core.plans.plan import Task
+lazy from pistage.value import replace
 
 if TYPE_CHECKING:
     from pistage.api_types.runs import Step
     from pistage.client import Client, Run
     from pistage.config.client import ClientConfig
     from pistage.config.layers import Config
-    from pistage.core.plans.git import SimulatedEvent
     from pistage.core.repositories.commits import Commit
 
 
@@ -52,8 +59,6 @@ class EventChoice:
 
     def applied_to(self, commit: Commit) -> Commit:
         """Return the working tree `commit` with the chosen event. Raises PistageError `usage`."""
-        from pistage.value import replace
-
         simulated = self.context if self.event is None else self._parse_event(self.event, commit)
         return replace(commit, git=replace(commit.git, simulated=simulated))
 
@@ -62,8 +67,6 @@ class EventChoice:
 
         If `only` is not empty, only the tasks that it names count.
         """
-        from pistage.cli.run_follower import failed_step_in
-
         is_same_file = (run["git"] or {}).get("file") == self.file
         earlier_tasks = self.run["tasks"] if self.run and is_same_file else ()
         tree = TaskTree(earlier_tasks)
@@ -78,10 +81,6 @@ class EventChoice:
 
     def _parse_event(self, event: str, commit: Commit) -> SimulatedEvent:
         """Build the event for a value of `--event`, such as "push:main"."""
-        from pistage.cli.local.working_tree import merge_base
-        from pistage.core.plans.git import GitEvent, SimulatedEvent
-        from pistage.value import replace
-
         kind, _, name = event.partition(":")
         if kind not in set(GitEvent):
             hint = f"the events are {', '.join(GitEvent)}"
@@ -103,9 +102,6 @@ def confirm_effects(plan: Mapping[str, Any]) -> None:
     A task may be restricted to pushes to main so that it never runs on a developer's machine. `--event push:main` would
     bypass that condition.
     """
-    from pistage.core import codec
-    from pistage.core.plans.plan import Task
-
     tasks: list[Task] = codec.from_plain(list[Task], plan["tasks"])
     running = [task for task in tasks if task.skip_reason is None]
     names = [task.name for task in running if task.deploys or any(task.secret_uses())]
@@ -137,16 +133,10 @@ def choose_event(
         raise PistageError(Code.USAGE, message, hint="name such a file, and omit --branch, --tag and --commit")
     if like is None:
         return EventChoice(event, is_draft=is_draft, labels=tuple(sorted(set(labels))))
-    from pistage.cli.connection import call_cluster
-
     return call_cluster(config, lambda client: _fetch_choice(client, like))
 
 
 async def _fetch_choice(client: Client, like: str) -> EventChoice:
-    from pistage.cli import references
-    from pistage.core import codec
-    from pistage.core.plans.git import SimulatedEvent
-
     run = await references.with_run(client.fetch_run, like, is_reading=True)
     plan = await client.fetch_plan(run["id"])
     git = plan.get("git")

@@ -8,30 +8,25 @@ streams. `artifacts` and `backup` download files, and `shells` connects to debug
 See docs/reference/api.md and docs/internals/decisions/0016-cli-startup.md.
 """
 
-from __future__ import annotations
-
-from importlib import import_module
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from pistage.api_types.cluster import Agent, Queue
-    from pistage.api_types.common import Page
-    from pistage.api_types.runs import Attempt, Run, Step, Task, Why
-    from pistage.api_types.triggers import Schedule, Webhook
-    from pistage.client.calls import all_items
-    from pistage.client.client import Client
-    from pistage.client.values import (
-        Chunk,
-        Event,
-        Gap,
-        Line,
-        Pattern,
-        Searched,
-        Selection,
-        Source,
-        Triggers,
-        Unread,
-    )
+# These imports are lazy because a CLI command needs only a few of them.
+lazy from pistage.api_types.cluster import Agent, Queue
+lazy from pistage.api_types.common import Page
+lazy from pistage.api_types.runs import Attempt, Run, Step, Task, Why
+lazy from pistage.api_types.triggers import Schedule, Webhook
+lazy from pistage.client.calls import all_items
+lazy from pistage.client.client import Client
+lazy from pistage.client.values import (
+    Chunk,
+    Event,
+    Gap,
+    Line,
+    Pattern,
+    Searched,
+    Selection,
+    Source,
+    Triggers,
+    Unread,
+)
 
 __all__ = [
     "Agent",
@@ -57,23 +52,3 @@ __all__ = [
     "Why",
     "all_items",
 ]
-
-_VALUES = ("Chunk", "Event", "Gap", "Line", "Pattern", "Searched", "Selection", "Source", "Triggers", "Unread")
-_MODULES = {
-    "Client": "pistage.client.client",
-    "all_items": "pistage.client.calls",
-    **dict.fromkeys(_VALUES, "pistage.client.values"),
-    **dict.fromkeys(("Agent", "Queue"), "pistage.api_types.cluster"),
-    **dict.fromkeys(("Attempt", "Run", "Step", "Task", "Why"), "pistage.api_types.runs"),
-    **dict.fromkeys(("Schedule", "Webhook"), "pistage.api_types.triggers"),
-    "Page": "pistage.api_types.common",
-}
-
-
-def __getattr__(name: str) -> object:
-    """Import an exported name on first use, because a CLI command needs only a few of them."""
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    found = getattr(import_module(_MODULES[name]), name)
-    globals()[name] = found
-    return found

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, cast
+lazy import asyncio
 
 from pistage.client import transport
 from pistage.client.calls import API, all_items, needs_masters, new_idempotency_key, quoted
@@ -24,6 +25,9 @@ from pistage.client.subjects.triggers import TriggerCalls
 from pistage.client.transport import Request
 from pistage.core import limits
 from pistage.errors import Code, PistageError
+lazy from pistage.client import artifacts, backup, streams
+lazy from pistage.client.logs import Output, line_of, piece_of, search
+lazy from pistage.client.values import Selection, Triggers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,8 +38,7 @@ if TYPE_CHECKING:
     from pistage.api_types.problems import RunProblems
     from pistage.api_types.runs import Retention, RetryPreview, Run, Why
     from pistage.client.artifacts import SavedArtifact
-    from pistage.client.logs import Output
-    from pistage.client.values import Chunk, Event, Gap, Line, Pattern, Selection, Triggers
+    from pistage.client.values import Chunk, Event, Gap, Line, Pattern
 
 
 class Client(
@@ -80,8 +83,6 @@ class Client(
         answer = await self._post("/runs", body, headers=headers, parameters=parameters)
         if "schedules" not in answer:  # the master has started a run, instead of registering triggers
             return cast("Run", answer)
-        from pistage.client.values import Triggers
-
         return Triggers(answer["schedules"], answer.get("after"), answer.get("warnings", ()), answer.get("changes"))
 
     async def submit_runs(self, body: Mapping[str, Any], *, request_key: str | None = None) -> dict[str, Any]:
@@ -141,8 +142,6 @@ class Client(
         Raise PistageError `timeout` after `timeout_s` seconds; the run continues. Raise `unavailable` if no master
         responds for five minutes.
         """
-        import asyncio
-
         try:
             async with asyncio.timeout(timeout_s):
                 found = await self.fetch_run(run)
@@ -274,16 +273,12 @@ class Client(
 
         `after` is the id of the last event already seen, or "" to start with the first event.
         """
-        from pistage.client import streams
-
         return streams.follow_events(self._transport, API + _run_path(run), after)
 
     # --- logs ----------------------------------------------------------------------------------------------
 
     def output(self, run: str) -> Output:
         """Return an `Output` object for reading the run's logs as raw bytes, or as chunks or lines in JSON form."""
-        from pistage.client.logs import Output
-
         return Output(self._transport, API + _run_path(run))
 
     async def follow_chunks(
@@ -294,9 +289,6 @@ class Client(
         Each `Chunk` names the step and the stream (stdout or stderr) that it came from. A `Gap` marks output that is
         missing.
         """
-        from pistage.client.logs import piece_of
-        from pistage.client.values import Selection
-
         pieces = self.output(run).follow_pieces(selection or Selection(), start=start, is_followed=is_followed)
         async with aclosing(pieces):
             async for piece in pieces:
@@ -316,9 +308,6 @@ class Client(
 
         See `Output.follow_lines` for the arguments.
         """
-        from pistage.client.logs import line_of
-        from pistage.client.values import Selection
-
         lines = self.output(run).follow_lines(
             selection or Selection(), pattern=pattern, tail=tail, limit=limit, is_followed=is_followed
         )
@@ -334,8 +323,6 @@ class Client(
         If `selection` matches a single log stream, such as one step's stdout, the bytes are exactly those of that
         stream.
         """
-        from pistage.client.values import Selection
-
         return self.output(run).follow_bytes(selection or Selection(), offset=offset, is_followed=is_followed)
 
     def search_output(
@@ -346,8 +333,6 @@ class Client(
         Yields at most `limit` lines, by default `limits.FOUND_DEFAULT`. The `filters` are name, state, task, stream,
         since and until.
         """
-        from pistage.client.logs import search
-
         given = {key: value for key, value in filters.items() if value is not None}
         most = limits.FOUND_DEFAULT if limit is None else limit
         return search(self._transport, f"{API}/logs", pattern.parameters() | given, limit=most, cursor=cursor)
@@ -372,8 +357,6 @@ class Client(
 
     async def save_artifact(self, run: str, task: str, name: str, into: Path) -> SavedArtifact:
         """Download an artifact into the directory `into`, never writing outside it. Resumes after connection errors."""
-        from pistage.client import artifacts
-
         return await artifacts.save_artifact(self._transport, API + _artifact_path(run, task, name), into)
 
     async def remove_artifact(self, run: str, task: str, name: str) -> None:
@@ -684,8 +667,6 @@ class Client(
         `progress` receives the current phase, and its finished and total bytes. If a download to `path` was cancelled
         or killed within the last few minutes, it continues.
         """
-        from pistage.client import backup
-
         parameters = {"stale": "1"} if is_stale else {}
         request = Request(method="GET", path=f"{API}/cluster/snapshot", parameters=parameters)
         version = (await self.fetch_cluster()).get("command_version", 0)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from typing import Final
 from urllib.parse import unquote, urlsplit
+lazy import urllib.request
 
 from pistage.errors import Code, PistageError
 
@@ -41,8 +42,6 @@ def proxy_for(url: str) -> Proxy | None:
     host = target.hostname or ""
     if host in _THIS_MACHINE or not any(name.lower() == variable for name in os.environ):
         return None
-    import urllib.request  # imported here because the import takes longer than most requests
-
     proxies = urllib.request.getproxies()  # by scheme; the key "no" has the value of NO_PROXY
     _, _, host_and_port = target.netloc.rpartition("@")
     if target.scheme not in proxies or urllib.request.proxy_bypass(host_and_port):

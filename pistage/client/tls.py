@@ -17,6 +17,8 @@ import ssl
 from contextlib import suppress
 from typing import Any, Final
 
+lazy from cryptography import x509
+
 from pistage.errors import Code, PistageError
 
 #: The host name in every master's certificate. A master that also has other certificates uses this name (SNI) to select
@@ -101,8 +103,6 @@ def _hosts_of_pinned(certificates: list[bytes]) -> frozenset[str]:
     # Search the raw bytes first, which usually avoids the slow import of `cryptography`.
     if not all(MASTERS_NAME.encode() in one for one in certificates):
         return frozenset()
-    from cryptography import x509
-
     hosts = []
     try:
         for one in map(x509.load_der_x509_certificate, certificates):

@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final, Self
 from urllib.parse import urlencode, urljoin, urlsplit
+lazy import logging
+lazy import random
 
 from pistage import __version__
 from pistage.client.network import CONNECTION_ERRORS, HttpNetwork, Response
@@ -23,6 +25,7 @@ from pistage.client.proxies import proxy_for
 from pistage.client.value_base import ClientValue
 from pistage.core.backoff import BackoffDelay
 from pistage.errors import Code, PistageError
+lazy from pistage.client.aio import AioNetwork
 
 #: How long to retry before any master has responded. It is short so that a wrong address is noticed quickly.
 FIRST_PATIENCE_S: Final = 3.0
@@ -68,8 +71,6 @@ class RetryDeadline:
 
     async def pause(self, asked_s: float = 0.0) -> None:
         """Sleep before the next attempt: the growing backoff delay, or `asked_s` (Retry-After) if that is longer."""
-        import random
-
         left = max(0.0, self._deadline - time.monotonic())
         jittered_s = self._backoff.take() * random.uniform(0.5, 1.0)
         await self._sleep(min(left, max(asked_s, jittered_s)))
@@ -128,8 +129,6 @@ class Transport:
 
     async def __aenter__(self) -> Self:
         if self._network is None:
-            from pistage.client.aio import AioNetwork
-
             self._network = AioNetwork(self._tls_ca)
         return self
 
@@ -355,12 +354,8 @@ def _retry_after_s(answer: Response) -> float:
 
 
 def _log_failure(failure: PistageError) -> None:
-    import logging
-
     logging.getLogger(__name__).debug("request failed: %s", failure)
 
 
 def _warn(message: str) -> None:
-    import logging
-
     logging.getLogger(__name__).warning(message)

@@ -12,6 +12,8 @@ from pistage.core.values.pem import certificates_in
 from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError, closest_match
 from pistage.files import checked_token, read_bytes, read_certificates, read_secret, read_token_file
+lazy from pistage.core.values.nodes import is_null, text_values
+lazy from pistage.files import read_mapping
 
 if TYPE_CHECKING:
     from pistage.config.client import ClientConfig
@@ -65,9 +67,6 @@ def peek(key: str, *, flags: Mapping[str, object], file: Path | None) -> object:
     Nothing is validated, so this works even if other settings are invalid. Return None if the setting is unset or the
     file is unreadable.
     """
-    from pistage.core.values.nodes import text_values
-    from pistage.files import read_mapping
-
     value = flags.get(key) or _variables([key], os.environ).get(key)
     if value:
         return value
@@ -128,9 +127,6 @@ def _variables(known: Iterable[str], environ: Mapping[str, str]) -> dict[str, st
 
 def _read_file(file: Path, known: Mapping[str, Any]) -> dict[str, object]:
     """Read a configuration file, keeping its values as strings, like those of flags and environment variables."""
-    from pistage.core.values.nodes import is_null, text_values
-    from pistage.files import read_mapping
-
     node = read_mapping(file, what="the configuration")
     if node is None:
         return {}

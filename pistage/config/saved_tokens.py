@@ -8,6 +8,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
+lazy import tempfile
 
 from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
@@ -95,8 +96,6 @@ def read_logins(file: Path) -> list[SavedLogin]:
 
 def write_logins(file: Path, logins: Sequence[SavedLogin]) -> None:
     """Atomically replace the logins file, readable only by the user. Raise PistageError `storage` on failure."""
-    import tempfile
-
     try:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd, draft = tempfile.mkstemp(dir=file.parent, prefix=f".{file.name}.")  # created with mode 0600

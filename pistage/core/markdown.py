@@ -13,8 +13,9 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Final, NotRequired, TypedDict
 from urllib.parse import unquote
 
+lazy from markdown_it import MarkdownIt
+
 if TYPE_CHECKING:
-    from markdown_it import MarkdownIt
     from markdown_it.token import Token
 
 
@@ -80,8 +81,6 @@ def parse_markdown(text: str) -> list[MarkdownNode]:
     An image becomes a link. Common HTML tags such as `<details>` are dropped and their content is kept. All other
     HTML stays text. Control characters are replaced.
     """
-    from markdown_it import MarkdownIt  # noqa: PLC0415 - slow to import, and most runs have no summary
-
     text = _CONTROL.sub("\ufffd", re.sub(r"\r\n?", "\n", text))
     # Without `text_join`, escapes and entities stay tokens of their own, so `\<b>` is not taken for an HTML tag.
     parser = MarkdownIt("commonmark", {"html": False}).enable("strikethrough").disable("text_join")

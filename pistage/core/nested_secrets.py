@@ -10,6 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pistage.core.values.structures import INSIDE, with_leaves
+lazy from pistage.core.definition.readers.plugin_settings import PREFIX
+lazy from pistage.core.definition.templates.values import Fuel, setting_of, text_of
+lazy from pistage.core.values.parameters import loads
 
 
 def with_inner_secrets(variables: Mapping[str, str], *, is_plugin: bool) -> Mapping[str, str]:
@@ -25,10 +28,6 @@ def with_inner_secrets(variables: Mapping[str, str], *, is_plugin: bool) -> Mapp
             inner.setdefault(outer, {})[separator + path] = value
     if not inner:
         return variables
-    from pistage.core.definition.readers.plugin_settings import PREFIX  # noqa: PLC0415 - most agents never need the language
-    from pistage.core.definition.templates.values import Fuel, setting_of, text_of  # noqa: PLC0415 - as above
-    from pistage.core.values.parameters import loads  # noqa: PLC0415 - as above
-
     merged = {name: value for name, value in variables.items() if INSIDE not in name}
     for name in inner.keys() & merged.keys():  # a parameter that is too long has no variable
         serialize = setting_of if is_plugin and name.startswith(PREFIX) else text_of

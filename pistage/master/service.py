@@ -78,10 +78,13 @@ from pistage.master.web.credentials import credential_of
 from pistage.master.web.permissions import Permission, Permissions
 from pistage.master.web.server import PortTls, listening
 from pistage.value import replace
+lazy from pistage.master.repositories.forges.github import api_url_of
+lazy from pistage.master.sso.github import GitHubLogin
+lazy from pistage.master.sso.provider import provider_of
+lazy from pistage.master.tls.certificates import MasterCertificates
 
 if TYPE_CHECKING:
     from pistage.master.sso.provider import IdentityProvider
-    from pistage.master.tls.certificates import MasterCertificates
 
 log = logging.getLogger(__name__)
 
@@ -148,8 +151,6 @@ class Master:
             self._cluster_keys = read_cluster_keys(key_file)
         self.url = bootstrap.advertised_url(self._settings)
         if self._settings.tls != "off":
-            from pistage.master.tls.certificates import MasterCertificates  # noqa: PLC0415 - slow to import
-
             self._certificates = await asyncio.to_thread(MasterCertificates, self._settings, self.url)
         async with AsyncExitStack() as stack:
             await self._start(stack, host, port)
@@ -337,13 +338,8 @@ async def _is_trial(replica: Replica) -> bool:
 def _identity_provider_of(settings: MasterConfig, *, has_token: bool) -> IdentityProvider | None:
     if settings.sso is None:
         return None
-    from pistage.master.sso.provider import provider_of  # noqa: PLC0415 - most masters have none
-
     if settings.sso.kind == "oidc":
         return provider_of(settings, has_token=has_token)
-    from pistage.master.repositories.forges.github import api_url_of  # noqa: PLC0415 - as above
-    from pistage.master.sso.github import GitHubLogin  # noqa: PLC0415 - as above
-
     api_url = api_url_of(settings.sso.issuer.removesuffix("/"))
     return provider_of(settings, has_token=has_token, make=partial(GitHubLogin, api_url=api_url))
 

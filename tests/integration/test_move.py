@@ -54,6 +54,12 @@ assert USED == ("é", Id, KIB, "pistage.values.ulids.Ulid") and Id is Ulid and I
     assert (checkout / "tests/released/names-1.txt").read_text() == "pistage.ids Ulid\n"
 
 
+def test_a_lazy_import_of_a_moved_module_stays_lazy(checkout: Path) -> None:
+    (checkout / "pistage/user.py").write_text("lazy from pistage.ids import Ulid\n")
+    assert move(checkout, "pistage/ids.py pistage/ulids.py").returncode == 0
+    assert (checkout / "pistage/user.py").read_text() == "lazy from pistage.ulids import Ulid\n"
+
+
 def test_existing_aliases_still_work_after_their_target_module_moves(checkout: Path) -> None:
     (checkout / "pistage/former/names.txt").write_text("pistage.first pistage.ids\npistage.ids Id=Ulid pistage.ids\n")
     assert move(checkout, "pistage/ids.py pistage/ulids.py").returncode == 0

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from pistage.client import aio
 from pistage.client.aio import AioNetwork
 from pistage.client.blocking import run_blocking
 from pistage.client.sockets import SocketNetwork, SocketResponse
@@ -46,7 +45,7 @@ class ThreadedAnswer:
 @pytest.fixture(params=[AioNetwork, pytest.param(Threaded, marks=pytest.mark.real_clock("sleeps in a thread"))])
 def each_network(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the test once with the asyncio network and once with the CLI's blocking network."""
-    monkeypatch.setattr(aio, "AioNetwork", request.param)
+    monkeypatch.setattr("pistage.client.transport.AioNetwork", request.param)
 
 
 on_each_network = pytest.mark.usefixtures("each_network")

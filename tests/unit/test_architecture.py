@@ -313,7 +313,7 @@ def test_definition_folders_import_only_earlier_folders() -> None:
 
 
 def test_modules_and_folders_have_no_import_cycles() -> None:
-    """Imports inside functions and under TYPE_CHECKING count. CycleError lists the members of a cycle."""
+    """Lazy imports, and those in functions or under TYPE_CHECKING, count. CycleError lists the cycle."""
     files = {name_of(file).removesuffix(".py").removesuffix("/__init__").replace("/", "."): file for file in FILES}
     modules, neighbours = TopologicalSorter[str](), TopologicalSorter[Path]()
     for module, file in files.items():

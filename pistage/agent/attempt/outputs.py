@@ -13,6 +13,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.core import limits
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Step, Task
+lazy from pistage.core.definition.readers.outputs import values_in
 
 # The prefix of the journal keys that store each container's output files. The container itself may be gone after the
 # agent restarts.
@@ -95,8 +96,6 @@ class AttemptOutputs:
 
 def _values(task: Task, files: Mapping[str, bytes]) -> tuple[str, tuple[str, ...]]:
     """Parse output files. Return the values as a JSON object, and the problems of missing or invalid outputs."""
-    from pistage.core.definition.readers.outputs import values_in  # noqa: PLC0415 - most agents never need this parser
-
     made = values_in(task.outputs, files)
     return made.text, made.problems
 

@@ -19,6 +19,8 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import unquote
 
+lazy import yaml
+
 from pistage.agent.logs.secret_heuristics import (
     NO_VALUE,
     PLAIN_WORDS,
@@ -97,8 +99,6 @@ def _parts_of_document(text: str, kind: FieldKind, depth: int) -> set[str] | Non
     """Return the sensitive parts of a JSON or YAML mapping or list, or None if `text` is neither."""
     if not re.search(r"^\s*[\[{-]|:\s", text):  # a document starts with `[`, `{` or `-`, or contains `key: value`
         return None
-    import yaml  # noqa: PLC0415 - most secrets are not documents
-
     try:  # JSON may be indented by tabs, which YAML does not allow
         documents = list(yaml.load_all(re.sub(r"(?m)^\t+", " ", text), yaml.BaseLoader))
         if all(isinstance(document, str) for document in documents):

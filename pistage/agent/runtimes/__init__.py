@@ -17,6 +17,9 @@ from pistage.agent.runtimes.process.host import HostRuntime
 from pistage.agent.runtimes.process.sandbox import SandboxRuntime
 from pistage.config.services import AgentConfig
 from pistage.errors import Code, PistageError
+lazy from pistage.agent.runtimes.docker.runtime import DockerRuntime
+lazy from pistage.agent.runtimes.kubernetes.runtime import KubernetesRuntime
+lazy from pistage.agent.runtimes.oci.runtime import OciRuntime
 
 
 def refuse_unless_allowed(settings: AgentConfig) -> None:
@@ -40,16 +43,10 @@ def create(
     refuse_unless_allowed(settings)
     match settings.runtime:
         case "docker":
-            from pistage.agent.runtimes.docker.runtime import DockerRuntime  # noqa: PLC0415 - others start faster without it
-
             return DockerRuntime(settings, agent_id)
         case "oci":
-            from pistage.agent.runtimes.oci.runtime import OciRuntime  # noqa: PLC0415 - as above
-
             return OciRuntime(settings, agent_id)
         case "kubernetes":
-            from pistage.agent.runtimes.kubernetes.runtime import KubernetesRuntime  # noqa: PLC0415 - as above
-
             return KubernetesRuntime(settings, agent_id, lease_left_s)
         case "sandbox":
             return SandboxRuntime(settings)

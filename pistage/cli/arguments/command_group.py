@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
+lazy from click.shell_completion import CompletionItem
 
 from pistage.cli.arguments import leading_options
 from pistage.errors import closest_match
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
 
 #: Interchangeable command names. A group that has one name of a tuple also accepts the others.
 _SYNONYMS: Final = (("add", "create"), ("rm", "delete", "remove"), ("ls", "list"))
@@ -86,8 +84,6 @@ class CommandGroup(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete command names. Aliases are offered only if no name matches, so each command is listed once."""
-        from click.shell_completion import CompletionItem
-
         names = super().shell_complete(ctx, incomplete)
         if names:
             return names

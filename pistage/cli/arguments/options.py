@@ -20,10 +20,12 @@ from pistage.cli.arguments.parsed import ParsedParamType
 from pistage.cli.arguments.suggested_commands import choose_project
 from pistage.config.client import ClientConfig
 from pistage.config.layers import load
+lazy from pistage.config.saved_tokens import with_login
+lazy from pistage.config.services import AgentConfig, MasterConfig
+lazy from pistage.core.values.durations import seconds_of
 
 if TYPE_CHECKING:
     from pistage.config.layers import Config
-    from pistage.config.services import AgentConfig, MasterConfig
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 ROLES: Final = ("client", "master", "agent")
@@ -49,8 +51,6 @@ def config_class_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[
     """Return the configuration class for a role: client, master or agent."""
     if role == "client":
         return ClientConfig
-    from pistage.config.services import AgentConfig, MasterConfig
-
     return MasterConfig if role == "master" else AgentConfig
 
 
@@ -125,8 +125,6 @@ def load_client(file: Path | None, flags: Mapping[str, object], *, has_login: bo
     config = load(ClientConfig, flags=flags, file=file)
     if not (has_login and os.access(logins_file(), os.F_OK)):
         return config
-    from pistage.config.saved_tokens import with_login
-
     # A saved login overrides a token from the user's own configuration file, but no token from another source.
     return with_login(config, logins_file(), weaker_origin=f"file {user_config_file()}")
 
@@ -156,8 +154,6 @@ def duration_option(flag: str, name: str, text: str) -> Decorator:
     """Return an option that parses a duration such as `90`, `90s`, `10m` or `1h30m` into seconds."""
 
     def convert(text: str) -> float:
-        from pistage.core.values.durations import seconds_of
-
         if (seconds := seconds_of(text.strip())) is None:
             raise ValueError(f"expected a duration such as 90s, 10m or 1h30m, got {text!r}")
         return seconds

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from pistage.cli.arguments.parsed import ParsedParamType
+lazy from pistage.core.values.durations import seconds_of
 
 _EXPECTED = (
     "expected a time such as 2026-01-31T09:30:00Z, or how long ago: 90s, 10m, 2h, 1d, or a Unix time in seconds, "
@@ -37,8 +38,6 @@ def parse_timestamp_argument(text: str, *, now: datetime) -> str:
     A date means midnight in this machine's time zone. Fractions of a millisecond are rounded up, because log timestamps
     are whole milliseconds.
     """
-    from pistage.core.values.durations import seconds_of
-
     try:
         seconds = seconds_of(text)  # None unless the text is a number or a duration, such as `90` or `2h`
         if seconds is None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+lazy import glob
+
 import click
 
 from pistage.platforms import IS_WINDOWS
@@ -11,8 +13,6 @@ def expand_wildcards(ctx: click.Context, param: click.Parameter, names: tuple[st
     """Replace each name that has `*` or `?` with its matches, if there are any. Use this as a click callback."""
     if not IS_WINDOWS:
         return names
-    import glob
-
     found: list[str] = []
     for name in names:
         pattern = name.replace("[", "[[]")  # escape brackets: unlike `*` and `?`, they may be part of a file name

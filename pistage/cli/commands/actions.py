@@ -19,6 +19,8 @@ from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
 from pistage.files import read_text
+lazy from pistage.core.definition import lint_pipeline
+lazy from pistage.importers.diagnostics import check_import
 
 action_verb = CommandGroup(
     "action",
@@ -174,9 +176,6 @@ def _visible(char: str) -> str:
 
 def _declared_name(text: str, file: str) -> str:
     """Return the `name` in the pipeline `text`, which was read from `file`. Raise PistageError if there is none."""
-    from pistage.core.definition import lint_pipeline
-    from pistage.importers.diagnostics import check_import
-
     checked = lint_pipeline(text, actions=None, check_import=check_import)
     if not checked.name:
         found = findings.plain(checked.findings)

@@ -10,6 +10,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+lazy import json
 
 import click
 
@@ -23,11 +24,27 @@ from pistage.cli.simulated_events import EventChoice, choose_event, event_option
 from pistage.core.values.parameters import read_parameters
 from pistage.errors import PistageError
 from pistage.files import read_text
+lazy from pistage.cli.cluster_actions import approver_warnings, with_cluster_actions
+lazy from pistage.cli.connection import call_cluster
+lazy from pistage.cli.local.embedded import DEFAULT_IMAGE
+lazy from pistage.cli.local.working_tree import body_of, for_file, read_tree, reason_to_leave_out
+lazy from pistage.cli.screen.plan_lines import plan_lines
+lazy from pistage.cli.working_tree_runs import chosen_files, shown_path
+lazy from pistage.core import codec
+lazy from pistage.core.definition import Finding, Lint, build_plan, lint_pipeline, suggest_action
+lazy from pistage.core.definition.keys.json_schema import definition_schema
+lazy from pistage.core.definition.planner.event_checks import event_warnings
+lazy from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
+lazy from pistage.core.plans.plan import Plan
+lazy from pistage.core.plans.shared_parameters import plan_for_display
+lazy from pistage.errors import Code
+lazy from pistage.importers.diagnostics import check_import
+lazy from pistage.value import replace
 
 if TYPE_CHECKING:
     from pistage.config.client import ClientConfig
     from pistage.config.layers import Config
-    from pistage.core.definition import Actions, Lint
+    from pistage.core.definition import Actions
     from pistage.core.repositories.commits import Commit
 
 _INVALID_EXIT_CODE = 2
@@ -72,8 +89,6 @@ def lint_verb(
     choice = choose_event(event, like, config, is_in_tree=is_in_tree, is_draft=is_draft, labels=labels)
     look_up = pipeline_files.local_actions(actions)
     if actions is None:
-        from pistage.cli.cluster_actions import approver_warnings, with_cluster_actions
-
         look_up = with_cluster_actions(config, look_up)
     reports = []
     for file in files:
@@ -100,9 +115,6 @@ def _print_reports(reports: list[dict[str, Any]], fmt: str) -> None:
 
 
 def _files_of_tree() -> tuple[str, ...]:
-    from pistage.cli.local.working_tree import read_tree
-    from pistage.cli.working_tree_runs import shown_path
-
     top = require_tree_root()
     return tuple(shown_path(top, file) for file in read_tree(top).pipelines)
 
@@ -115,8 +127,6 @@ def _commit_with(file: str) -> Commit | None:
     top, path = tree
     if path is None:
         return None
-    from pistage.cli.local.working_tree import for_file, read_tree
-
     return for_file(read_tree(top, path), path)
 
 
@@ -126,10 +136,6 @@ def _lint_file(file: str, actions: Actions, choice: EventChoice, *, is_alone: bo
     Unless it is the only file (`is_alone`), a read error becomes a diagnostic, so that the remaining files are still
     checked.
     """
-    from pistage.core.definition import Finding, Lint, lint_pipeline
-    from pistage.importers.diagnostics import check_import
-    from pistage.value import replace
-
     try:
         text = read_text(file)
         commit = _commit_with(file)
@@ -142,9 +148,6 @@ def _lint_file(file: str, actions: Actions, choice: EventChoice, *, is_alone: bo
     if commit is None:
         return checked
     # A file in .pistage/ is also planned for each event that triggers it.
-    from pistage.cli.local.working_tree import reason_to_leave_out
-    from pistage.core.definition.planner.event_checks import event_warnings
-
     commit = choice.applied_to(commit)
     if commit.git.simulated and (reason := reason_to_leave_out(commit)):
         stdio.print_message(terminal.one_line(f"{file}: not planned for {commit.git.simulated}: {reason}"))
@@ -197,8 +200,6 @@ def _print_lint(report: Mapping[str, Any]) -> None:
 )
 @stdio.format_option("json", "yaml")
 def schema_verb(fmt: str) -> None:
-    from pistage.core.definition.keys.json_schema import definition_schema
-
     stdio.print_value(definition_schema(), fmt=fmt)
 
 
@@ -239,9 +240,6 @@ def plan_verb(
         body = pipeline_files.submission(target, parameters=parameters, start_node=start_node)
         results = {target: _plan(target, body, config, actions, fmt)}
     else:
-        from pistage.cli.local.working_tree import body_of
-        from pistage.cli.working_tree_runs import chosen_files
-
         top, path = tree  # `path` is None if no FILE was given
         files = chosen_files(top, path, config, has_options=bool(parameters or start_node), choice=choice)
         inputs = pipeline_files.inputs_of(parameters, start_node)
@@ -280,8 +278,6 @@ def _plan(
     if fmt == "table":
         for finding in found:
             stdio.print_message(findings.line(finding, file), fg="yellow")
-        from pistage.cli.screen.plan_lines import plan_lines
-
         for line in plan_lines(plan):
             terminal.echo(line)
     elif fmt == "name":
@@ -290,8 +286,6 @@ def _plan(
 
 
 def _plan_in_cluster(config: Config[ClientConfig], body: dict[str, Any]) -> tuple[dict[str, Any], list[Any]]:
-    from pistage.cli.connection import call_cluster
-
     answer = call_cluster(config, lambda client: client.plan(body))
     return answer["plan"], answer.get("findings") or []
 
@@ -299,17 +293,6 @@ def _plan_in_cluster(config: Config[ClientConfig], body: dict[str, Any]) -> tupl
 def _plan_locally(
     body: dict[str, Any], actions: Path | None, commit: Commit | None
 ) -> tuple[dict[str, Any], list[Any]]:
-    import json
-
-    from pistage.cli.local.embedded import DEFAULT_IMAGE
-    from pistage.core import codec
-    from pistage.core.definition import build_plan, suggest_action
-    from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
-    from pistage.core.plans.plan import Plan
-    from pistage.core.plans.shared_parameters import plan_for_display
-    from pistage.errors import Code
-    from pistage.importers.diagnostics import check_import
-
     look_up = pipeline_files.local_actions(actions)
     text = body.get("definition")
     if text is None:  # the target is an action, not a file

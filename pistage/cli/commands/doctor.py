@@ -27,10 +27,19 @@ from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, asdict
+lazy from pistage.agent.runtimes.common import apparmor
+lazy from pistage.agent.runtimes.kubernetes.checks import examine_cluster
+lazy from pistage.agent.runtimes.oci.cgroups import would_move_processes
+lazy from pistage.agent.runtimes.oci.tools import find_programs
+lazy from pistage.cli import cluster_status
+lazy from pistage.cli.commands.access.whoami import roles_of
+lazy from pistage.cli.connection import find
+lazy from pistage.client import Client, all_items
+lazy from pistage.config.layers import load
+lazy from pistage.config.services import AgentConfig
 
 if TYPE_CHECKING:
     from pistage.api_types.stops import OwnedStop
-    from pistage.client import Client
 
 _FREE_BYTES_MIN = 1024**3
 _PROJECTS_MAX = 50  # the Git providers of at most this many projects are checked
@@ -118,10 +127,6 @@ async def _examine(config: Config[ClientConfig], images: Sequence[str]) -> list[
 
 async def _kubernetes(file: Path | None) -> list[Check]:
     refuse_unless_local_runs()
-    from pistage.agent.runtimes.kubernetes.checks import examine_cluster
-    from pistage.config.layers import load
-    from pistage.config.services import AgentConfig
-
     # Only a check that has failed has a hint.
     return [
         Check(name=one.name, verdict="bad" if one.hint else "fine", text=one.text, hint=one.hint)
@@ -163,9 +168,6 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
 
     Images are checked with the runtime that a run would use.
     """
-    from pistage.agent.runtimes.oci.cgroups import would_move_processes
-    from pistage.agent.runtimes.oci.tools import find_programs
-
     settings = oci_probes.oci_settings(LocalDataDir(directory).agent_dir)
     engine = await probes.probe_engine(checks_limits=True)
     sandbox = await probes.probe_sandbox()
@@ -198,8 +200,6 @@ def _engine_checks(engine: probes.Probe, verdict_if_missing: Literal["note", "ba
 
 def _oci_checks(oci: probes.Probe | None, verdict_if_missing: Literal["note", "bad"]) -> Iterator[Check]:
     """Report the probe of the oci runtime. `oci` is None if the probe was skipped."""
-    from pistage.agent.runtimes.common import apparmor
-
     if oci is None:
         text = "not tried: it would first move the processes of this container to another cgroup"
         yield Check(name="oci", verdict="note", text=text, hint="`pistage run --runtime oci` does that")
@@ -249,10 +249,6 @@ def _image(image: str, probe: probes.Probe, by_hand: str) -> Check:
 
 
 async def _server(config: Config[ClientConfig]) -> list[Check]:
-    from pistage.cli import cluster_status
-    from pistage.cli.connection import find
-    from pistage.client import Client
-
     try:
         found = await find(config)
         if found is None:
@@ -282,8 +278,6 @@ async def _user_checks(client: Client, chosen: str | None) -> list[Check]:
     `chosen` is that project, or None for the user's default. If the user has access, the project is checked too. Return
     an empty list if the masters are too old to have user accounts.
     """
-    from pistage.cli.commands.access.whoami import roles_of
-
     try:
         session = await client.fetch_session()
     except PistageError as error:
@@ -328,8 +322,6 @@ async def _stops(client: Client, project: str) -> list[Check]:
 
     A schedule, for example, stops when its owner loses their role. A token or a certificate stops when it expires.
     """
-    from pistage.client import all_items
-
     try:
         stops = await all_items(partial(client.fetch_stops, project))
     except PistageError as error:

@@ -14,6 +14,9 @@ from pistage.cli.screen import stdio
 from pistage.errors import Code, PistageError
 from pistage.platforms import IS_WINDOWS
 from pistage.predefined import example, examples
+lazy from pistage.cli.commands.imports import importable_files
+lazy from pistage.cli.editor_schema import EditorSchema
+lazy from pistage.cli.local.init_templates import definition_of, starters_for
 
 _FIRST = "hello"
 _FIRST_FILE = "pipeline.yaml"
@@ -60,9 +63,6 @@ def _init_directory(directory: Path) -> dict[str, str]:
 
 def _init_tree(top: Path) -> dict[str, str]:
     """Write a starter .pistage/ci.yaml in a working tree. Return suggested next commands with their descriptions."""
-    from pistage.cli.commands.imports import importable_files
-    from pistage.cli.local.init_templates import definition_of, starters_for
-
     starters = starters_for(top)
     file = Path(relative_path(top / DIRECTORY / "ci.yaml"))
     _make_directory(file.parent)
@@ -144,8 +144,6 @@ def _make_directory(directory: Path) -> None:
 
 
 def _write_with_schema(file: Path, text: str, *, otherwise: str) -> None:
-    from pistage.cli.editor_schema import EditorSchema
-
     schema = EditorSchema()
     _write(file, schema.line + text, otherwise=otherwise)
     schema.provide_for(file)

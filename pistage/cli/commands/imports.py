@@ -29,6 +29,9 @@ from pistage.cli.screen import stdio, terminal
 from pistage.core import limits
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
+lazy from pistage.cli.local.working_tree import UNIGNORE, list_ignored
+lazy from pistage.importers.crontab import CronMachine
+lazy from pistage.importers.importing import import_foreign_file
 
 if TYPE_CHECKING:
     from pistage.importers.importing import ImportedFile
@@ -119,9 +122,6 @@ def _count_todos(item: _Item) -> int:
 
 def _convert(name: str, to: Path | None, schema: EditorSchema, *, is_system: bool, image: str) -> list[_Item]:
     """Convert the file `name`, write the results, and return their items."""
-    from pistage.importers.crontab import CronMachine
-    from pistage.importers.importing import import_foreign_file
-
     file = Path(name)
     top = find_tree_root(file.parent) or find_tree_root(Path()) or Path.cwd()
     is_system = is_system or file.absolute() == Path("/etc/crontab") or file.absolute().parent.name == "cron.d"
@@ -266,8 +266,6 @@ def _create_file(file: Path, text: str) -> str | None:
 
 def _mark_ignored(items: list[_Item]) -> None:
     """Set each item's `is_ignored` to whether Git ignores its file. An ignored file is never pushed, and never runs."""
-    from pistage.cli.local.working_tree import list_ignored
-
     for item in items:
         file = Path(item["file"]).resolve()
         item["is_ignored"] = False
@@ -318,8 +316,6 @@ def _print_summary(items: list[_Item]) -> None:
 
 def _remaining_work(item: _Item) -> Iterator[str]:
     """Yield one line of the summary for each thing that the user still has to do about an item."""
-    from pistage.cli.local.working_tree import UNIGNORE
-
     if "error" in item:
         yield "not converted: see the error above"
     if item.get("is_ignored"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
+lazy import webbrowser
 
 import click
 
@@ -44,8 +45,6 @@ def open_verb(*, what: str | None, has_browser: bool | None, config: Config[Clie
             "the browser may warn about the cluster's own certificate; set `tls_cert` on the masters to use another"
         )
     if has_browser or (has_browser is None and has_display(os.environ, sys.platform)):
-        import webbrowser
-
         if not webbrowser.open(url):
             stdio.print_message("could not start a browser: open the URL yourself")
 

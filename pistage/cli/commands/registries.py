@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from typing import Any, Final
+lazy import getpass
 
 import click
 
@@ -194,8 +195,6 @@ def _asked_username(host: str) -> str:
 
 def _password(username: str, host: str) -> str:
     if sys.stdin.isatty():
-        import getpass
-
         password = getpass.getpass(f"Password of {username} at {host}: ")
     else:
         password = read_text("-")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 from typing import Any, Final
+lazy import getpass
 
 import click
 
@@ -295,8 +296,6 @@ def _prompt_for_value(name: str) -> str:
 
 
 def _ask_hidden(question: str) -> str:
-    import getpass
-
     return getpass.getpass(f"{question}: ")
 
 

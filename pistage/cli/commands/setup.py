@@ -9,12 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from pistage import __version__
 from pistage.cli.arguments import options
 from pistage.cli.screen import stdio, terminal
 from pistage.config.layers import load
 from pistage.config.services import AgentConfig, MasterConfig, as_written
+lazy from pistage.predefined import deployment_file
 
 
 @click.command(
@@ -113,8 +115,6 @@ _WHERE = {
 )
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion_verb(shell: str) -> None:
-    from click.shell_completion import get_completion_class
-
     root = click.get_current_context().find_root().command
     script = get_completion_class(shell)
     assert script is not None
@@ -135,8 +135,6 @@ _UNITS = {"master": "pistage-master.service", "agent": "pistage-agent.service", 
 )
 @click.argument("unit", type=click.Choice(list(_UNITS)))
 def systemd_verb(unit: str) -> None:
-    from pistage.predefined import deployment_file
-
     terminal.echo(deployment_file(_UNITS[unit]).rstrip("\n"))
 
 

@@ -25,6 +25,10 @@ from pistage.core.plans.languages import DEFAULTS, SHELL
 from pistage.core.runtimes import RUNTIMES, WITH_IMAGES
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, replace
+lazy from pistage.agent.service import AgentService
+lazy from pistage.master.secrets import cluster_key, needed_keys
+lazy from pistage.master.service import Master
+lazy from pistage.master.state.layout import find_states
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -93,8 +97,6 @@ async def cluster(
     `home` is their data directory, which the caller must have locked. `choice` selects the agent's runtime. With None,
     no agent is started. `is_lasting` is true for `pistage dev`, whose cluster is not tied to one command.
     """
-    from pistage.master.service import Master
-
     cluster_token = home.token(token)
     from_env = _settings_in(os.environ)
     settings = MasterConfig(
@@ -134,9 +136,6 @@ def _cluster_key_file(home: LocalDataDir) -> Path | None:
     Returns None if the file is missing but stored secrets still depend on the old key.
     """
     if not home.cluster_key_file.exists():
-        from pistage.master.secrets import cluster_key, needed_keys
-        from pistage.master.state.layout import find_states
-
         databases = find_states(home.master_dir)  # every `state.db`, including those that are not current
         has_encrypted_secrets = any(needed_keys.needed_keys(database) for database in databases)
         if has_encrypted_secrets:
@@ -192,8 +191,6 @@ async def _agent(
     if choice is None:
         yield
         return
-    from pistage.agent.service import AgentService
-
     settings = AgentConfig(
         data_dir=home.agent_dir,
         masters=(url,),

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
+lazy import secrets
 
 from pistage.client.blocking import pause
 from pistage.config.local_mounts import close_paths
@@ -132,8 +133,6 @@ class LocalDataDir:
         """
         if given is None and self.token_file.exists():
             return read_token_file(self.token_file)
-        import secrets
-
         token = given or secrets.token_urlsafe(32)
         scratch = self.token_file.with_suffix(".new")
         fd = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)

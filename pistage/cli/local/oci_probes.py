@@ -12,13 +12,23 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from pistage.cli.local.probes import Probe
 from pistage.errors import PistageError
-
-if TYPE_CHECKING:
-    from pistage.config.services import AgentConfig
+lazy from pistage.agent.runtimes.common import apparmor
+lazy from pistage.agent.runtimes.common.contract import ExecutionError
+lazy from pistage.agent.runtimes.common.registry.client import registry_url
+lazy from pistage.agent.runtimes.common.registry.documents import RegistryError
+lazy from pistage.agent.runtimes.common.registry.references import parse_reference
+lazy from pistage.agent.runtimes.oci.checks import image_store, try_runtime, unopened_store
+lazy from pistage.agent.runtimes.oci.tools import find_programs
+lazy from pistage.client.blocking import run_blocking
+lazy from pistage.client.network import CONNECTION_ERRORS
+lazy from pistage.client.sockets import SocketNetwork
+lazy from pistage.config.layers import load
+lazy from pistage.config.services import AgentConfig
+lazy from pistage.wire.clock import boot_id
 
 _VARIABLES: Final = ("PISTAGE_OCI_", "PISTAGE_IMAGES_", "PISTAGE_IMAGE_ARCHIVES", "PISTAGE_REGISTRY_MIRRORS")
 _TRIAL_S: Final = 60.0
@@ -31,18 +41,12 @@ _REFUSAL_KEPT_S: Final = 300.0
 
 def oci_settings(agent_dir: Path) -> AgentConfig:
     """Load the settings of an embedded agent with the `oci` runtime from the environment."""
-    from pistage.config.layers import load
-    from pistage.config.services import AgentConfig
-
     environ = {key: text for key, text in os.environ.items() if key.startswith(_VARIABLES)}
     return load(AgentConfig, flags={"data_dir": str(agent_dir)}, environ=environ).settings
 
 
 async def probe_oci(settings: AgentConfig) -> Probe:
     """Check that the `oci` runtime works by starting a container, without contacting a registry."""
-    from pistage.agent.runtimes.common.contract import ExecutionError
-    from pistage.agent.runtimes.oci.checks import try_runtime
-
     try:
         async with asyncio.timeout(_TRIAL_S):
             program, lacks = await try_runtime(settings)
@@ -55,10 +59,6 @@ async def probe_oci(settings: AgentConfig) -> Probe:
 
 async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool = True) -> Probe:
     """Check that `image` is stored locally, or pull it. Without `may_pull`, only check that its registry responds."""
-    from pistage.agent.runtimes.common.contract import ExecutionError
-    from pistage.agent.runtimes.common.registry.documents import RegistryError
-    from pistage.agent.runtimes.oci.checks import image_store
-
     try:
         async with image_store(settings) as (store, holder), asyncio.timeout(_PULL_S):
             if await store.is_there(holder, image):
@@ -75,10 +75,6 @@ async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool =
 
 async def check_oci_image(settings: AgentConfig, image: str) -> Probe:
     """Check that `image` is in the local store or in its registry, without pulling it or changing the store."""
-    from pistage.agent.runtimes.common.contract import ExecutionError
-    from pistage.agent.runtimes.common.registry.documents import RegistryError
-    from pistage.agent.runtimes.oci.checks import unopened_store
-
     try:
         async with unopened_store(settings) as store, asyncio.timeout(_PULL_S):
             if await store.has(image):
@@ -109,10 +105,6 @@ def probe_oci_mounts(settings: AgentConfig, paths: Sequence[str]) -> Probe:
 
 async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) -> Probe:
     """Check that containers can run here and that `image` is available. The result is cached in the file `memory`."""
-    from pistage.agent.runtimes.common import apparmor
-    from pistage.agent.runtimes.oci.tools import find_programs
-    from pistage.wire.clock import boot_id
-
     programs = find_programs()
     if not programs:
         return Probe(is_usable=False, reason="neither runc nor crun is installed")
@@ -143,10 +135,6 @@ def _is_recent(probed_at: float) -> bool:
 
 async def _require_registry(settings: AgentConfig, image: str) -> None:
     """Raise RegistryError unless the registry of `image` responds within `_REGISTRY_S`."""
-    from pistage.agent.runtimes.common.registry.client import registry_url
-    from pistage.agent.runtimes.common.registry.documents import RegistryError
-    from pistage.agent.runtimes.common.registry.references import parse_reference
-
     url = str(registry_url(parse_reference(image).registry, settings.registry_mirrors)).rstrip("/")
     why = await _why_unreachable(url)
     if why:
@@ -155,9 +143,6 @@ async def _require_registry(settings: AgentConfig, image: str) -> None:
 
 async def _why_unreachable(url: str) -> str:
     """Return why the registry at `url` does not respond, or "" if it responds with any status."""
-    from pistage.client.blocking import run_blocking
-    from pistage.client.network import CONNECTION_ERRORS
-    from pistage.client.sockets import SocketNetwork
 
     def ask() -> str:
         network = SocketNetwork()

@@ -10,6 +10,12 @@ from typing import Final
 
 from pistage.errors import PistageError
 from pistage.value import Frozen
+lazy from pistage.agent.runtimes.common import apparmor
+lazy from pistage.agent.runtimes.docker.engine.address import engine_address, permission_error, socket_path
+lazy from pistage.agent.runtimes.docker.engine.client import Engine
+lazy from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
+lazy from pistage.agent.runtimes.process.namespaces import bubblewrapped
+lazy from pistage.agent.runtimes.process.sandbox import find_wrapper
 
 _PATIENCE_S: Final = 30.0  # a slow machine must not be mistaken for one without an engine
 _REGISTRY_S: Final = 120.0
@@ -29,8 +35,6 @@ class Probe(Frozen):
 
 async def probe_engine(address: str = "", *, checks_limits: bool = False) -> Probe:
     """Check the container engine at `address`, or else the one that `find_engine` selects."""
-    from pistage.agent.runtimes.docker.engine.address import engine_address, permission_error, socket_path
-
     try:
         found = engine_address(address)
         if denied := permission_error(found):
@@ -40,9 +44,6 @@ async def probe_engine(address: str = "", *, checks_limits: bool = False) -> Pro
     if (socket := socket_path(found)) is not None and not os.access(socket, os.F_OK):
         # Return early, which avoids importing the Docker client.
         return Probe(is_usable=False, reason=f"no engine answers at {found}")
-    from pistage.agent.runtimes.docker.engine.client import Engine
-    from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
-
     engine = Engine(address)
     try:
         async with asyncio.timeout(_PATIENCE_S):
@@ -63,9 +64,6 @@ async def probe_engine(address: str = "", *, checks_limits: bool = False) -> Pro
 
 async def probe_image(image: str, address: str = "") -> Probe:
     """Check that the engine has `image` or could pull it, without pulling it."""
-    from pistage.agent.runtimes.docker.engine.client import Engine
-    from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
-
     if not (probe := await probe_engine(address)).is_usable:
         return Probe(is_usable=False, reason=f"it cannot be pulled: {probe.reason}")
     engine = Engine(address)
@@ -92,10 +90,6 @@ async def probe_image(image: str, address: str = "") -> Probe:
 
 async def probe_sandbox() -> Probe:
     """Check that the sandbox works by creating one in a temporary directory and removing it."""
-    from pistage.agent.runtimes.common import apparmor
-    from pistage.agent.runtimes.process.namespaces import bubblewrapped
-    from pistage.agent.runtimes.process.sandbox import find_wrapper
-
     try:
         with tempfile.TemporaryDirectory(prefix="pistage-probe-") as scratch:
             async with asyncio.timeout(_PATIENCE_S):

@@ -8,6 +8,8 @@ from __future__ import annotations
 import sys
 from importlib.util import find_spec
 from typing import Final
+lazy import logging
+lazy import resource
 
 from pistage import platforms
 from pistage.errors import Code, PistageError
@@ -41,9 +43,6 @@ def allow_many_open_files(wanted: int = MASTER_OPEN_FILES) -> int:
 
     A master that runs out of file descriptors stops, because its next write may need to open a file.
     """
-    import logging
-    import resource
-
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     unlimited = resource.RLIM_INFINITY
     if soft == unlimited or soft >= wanted:

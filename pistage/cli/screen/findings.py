@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.screen import terminal
+lazy from pistage.core.repositories.commits import DIRECTORY
 
 if TYPE_CHECKING:
     from pistage.errors import PistageError
@@ -27,8 +28,6 @@ def plain(found: Sequence[Any]) -> list[Finding]:
 
 def line(finding: Finding, file: str = "") -> str:
     """Format a diagnostic as one line, omitting the parts that are unknown."""
-    from pistage.core.repositories.commits import DIRECTORY
-
     action = finding.get("action")
     if not action:
         origin = str(file or "definition")

@@ -14,6 +14,8 @@ import signal
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
+lazy import termios
+lazy import tty
 
 from pistage.background import running, wait_at_most
 from pistage.cli.screen import stdio, terminal, windows_console
@@ -125,9 +127,6 @@ def _raw_terminal() -> Iterator[None]:
 
 @contextmanager
 def _raw_mode() -> Iterator[None]:
-    import termios
-    import tty
-
     before = termios.tcgetattr(_STDIN)
     try:
         tty.setraw(_STDIN, termios.TCSANOW)

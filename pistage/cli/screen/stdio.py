@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 import click
+lazy import yaml
 
 from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.screen import terminal
@@ -97,8 +98,6 @@ def print_items(items: Sequence[Item], columns: Mapping[str, Cell], *, fmt: str,
 def print_value(value: Any, *, fmt: str) -> None:
     """Print one value as JSON or YAML."""
     if fmt == "yaml":
-        import yaml
-
         terminal.echo(yaml.safe_dump(value, sort_keys=False, allow_unicode=True, width=110), nl=False)
     else:
         terminal.echo(json.dumps(value, indent=2, ensure_ascii=False, default=str))

@@ -14,6 +14,11 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from typing import Final
+lazy import shutil
+
+lazy from rich.cells import cell_len
+
+lazy from pistage.core.values.plaintext import to_plain_text
 
 #: Longer lines are split at this many characters, because a step may print a gigabyte without a newline.
 LINE_CHARS_MAX: Final = 16 * 1024
@@ -39,8 +44,6 @@ def clean(text: str) -> str:
     """Remove all control sequences and control characters from `text`, except newlines and tabs."""
     if text.isprintable():
         return text
-    from pistage.core.values.plaintext import to_plain_text  # imported here because most strings do not need it
-
     return re.sub(_MARKS, "", to_plain_text(text))
 
 
@@ -104,8 +107,6 @@ def columns() -> float:
     """Return the width of the terminal, or infinity if stdout is not a terminal."""
     if not sys.stdout.isatty():
         return math.inf
-    import shutil
-
     return shutil.get_terminal_size().columns
 
 
@@ -113,8 +114,6 @@ def width(text: str) -> int:
     """Return the number of terminal columns that `text` occupies. A wide character such as 夜 takes two."""
     if text.isascii():
         return len(text)
-    from rich.cells import cell_len
-
     return cell_len(text)
 
 

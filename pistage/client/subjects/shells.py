@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from pistage.client.calls import API, Calls, quoted
 from pistage.core.wording import unknown_route
 from pistage.errors import Code, PistageError
+lazy from pistage.client.shells.session import connected
 
 if TYPE_CHECKING:
     from pistage.api_types.shells import Shell
@@ -37,8 +38,6 @@ class ShellCalls(Calls):
         TERM variable is `terminal`. Its processes are stopped when the `async with` block exits. This method needs an
         event loop, even if the client otherwise uses blocking sockets.
         """
-        from pistage.client.shells.session import connected
-
         body: dict[str, Any] = {"task": task, "step": step, "command": list(command)}
         if size is not None:
             rows, columns = size

@@ -14,6 +14,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 
+lazy from cryptography.exceptions import InvalidKey
+lazy from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
+
 from pistage.background import fail_future, run_in_thread
 from pistage.core import limits
 from pistage.errors import Code, PistageError
@@ -117,8 +120,6 @@ def hash_of(password: str) -> str:
 
     This call blocks. On the event loop, use `Passwords.hash`.
     """
-    from cryptography.hazmat.primitives.kdf.argon2 import Argon2id  # noqa: PLC0415 - slow to import
-
     salt = os.urandom(_SALT_BYTES)
     argon = Argon2id(salt=salt, length=_HASH_BYTES, iterations=_ITERATIONS, lanes=1, memory_cost=_MEMORY_KIB)
     return argon.derive_phc_encoded(_bytes_of(password))
@@ -129,9 +130,6 @@ def verify_password(password: str, stored: str | None) -> bool:
 
     This call blocks; on the event loop, use `Passwords.check`.
     """
-    from cryptography.exceptions import InvalidKey  # noqa: PLC0415 - slow to import
-    from cryptography.hazmat.primitives.kdf.argon2 import Argon2id  # noqa: PLC0415
-
     try:
         Argon2id.verify_phc_encoded(_bytes_of(password), stored or _hash_of_nothing())
     except InvalidKey:

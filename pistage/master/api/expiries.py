@@ -23,6 +23,7 @@ from pistage.master.state.queries.repositories import forge_queries
 from pistage.master.web.caller import Caller
 from pistage.remedies import Remedy, RemedyCode
 from pistage.value import Frozen
+lazy from pistage.master.tls.lifetimes import expiring_authority
 
 if TYPE_CHECKING:
     from pistage.master.tls.certificates import MasterCertificates
@@ -125,8 +126,6 @@ def _of_repository(row: Row, now: int) -> Iterator[ExpiryNotice]:
 def _expiring_authority(pem: str, now: int) -> DatedCertificate | None:
     if not pem:
         return None
-    from pistage.master.tls.lifetimes import expiring_authority  # noqa: PLC0415 - slow to import
-
     return expiring_authority(pem, now)
 
 

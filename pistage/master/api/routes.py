@@ -89,6 +89,7 @@ from pistage.master.web.caller import CONFIRM
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import Permission
 from pistage.value import Frozen, replace
+lazy from pistage.master.api.openapi.document import openapi
 
 
 class OpenApiHandlers(Frozen):
@@ -243,6 +244,4 @@ def _for_any_name(path: str) -> str:
 
 @cache
 def _document() -> dict[str, Any]:
-    from pistage.master.api.openapi.document import openapi  # noqa: PLC0415 - rarely needed
-
     return openapi(declared_routes())

@@ -6,6 +6,9 @@ import base64
 import os
 from typing import Final
 
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
 from pistage.core.codec import canonical_json
 from pistage.errors import Code, PistageError
 
@@ -15,8 +18,6 @@ _NONCE_BYTES: Final = 12
 
 def seal(key: bytes, content: bytes, *about: str | int) -> str:
     """Encrypt `content` and return it as base64. Decryption requires the same `key` and associated data `about`."""
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - masters without secrets need none
-
     nonce = os.urandom(_NONCE_BYTES)
     return base64.b64encode(nonce + AESGCM(key).encrypt(nonce, content, _associated_data(about))).decode()
 
@@ -27,9 +28,6 @@ def unseal(key: bytes, sealed: str, *about: str | int) -> bytes:
     `about` is the AES-GCM associated data. Raises PistageError `storage` if `key` or `about` differs from what was
     passed to `seal`, or if the value is corrupt.
     """
-    from cryptography.exceptions import InvalidTag  # noqa: PLC0415
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415
-
     try:
         packed = base64.b64decode(sealed, validate=True)
         return AESGCM(key).decrypt(packed[:_NONCE_BYTES], packed[_NONCE_BYTES:], _associated_data(about))

@@ -13,9 +13,12 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+lazy import jwt
+
 from pistage.errors import Code, PistageError
 from pistage.master.secrets.cluster_key import ClusterKey
 from pistage.master.secrets.rsa_keys import RsaKeys
+lazy from pistage.master.secrets.derived_keys import signing_key
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
@@ -85,8 +88,6 @@ class IdTokenSigner:
                 "the masters are not configured to issue identity tokens",
                 hint="set cluster_key_file, and issuer to the https:// URL at which the audience reaches them",
             )
-        import jwt  # noqa: PLC0415 - slow to import
-
         name, key = self._signing_key()
         times = {"iat": now_s, "nbf": now_s - 60, "exp": now_s + VALID_S}  # `nbf` allows for a verifier's slow clock
         body = {"iss": self._issuer, "aud": audience, **times, **claims}
@@ -139,8 +140,6 @@ class IdTokenSigner:
     @cached_property
     def _signers(self) -> Mapping[str, EllipticCurvePrivateKey]:
         """Return the ES256 keys by key id. One is derived from each cluster key, and the first one signs."""
-        from pistage.master.secrets.derived_keys import signing_key  # noqa: PLC0415 - slow to import
-
         return {key.derive("id token name", 8).hex(): signing_key(key, "id tokens") for key in self._keys}
 
 

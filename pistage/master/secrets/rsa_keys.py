@@ -11,6 +11,10 @@ import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, cast
 
+lazy from cryptography.hazmat.primitives import serialization as s
+lazy from cryptography.hazmat.primitives.asymmetric import rsa
+lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
 from pistage.core.commands import PutSecret
 from pistage.core.plans.secrets import SECRET_OF_ISSUER, SecretRule
 from pistage.errors import PistageError
@@ -95,14 +99,9 @@ class RsaKeys:
 
 
 def _generated() -> bytes:
-    from cryptography.hazmat.primitives import serialization as s  # noqa: PLC0415 - slow to import
-    from cryptography.hazmat.primitives.asymmetric import rsa  # noqa: PLC0415
-
     key = rsa.generate_private_key(public_exponent=65537, key_size=_BITS)
     return key.private_bytes(s.Encoding.PEM, s.PrivateFormat.PKCS8, s.NoEncryption())
 
 
 def _parsed(pem: bytes) -> RSAPrivateKey:
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key  # noqa: PLC0415
-
     return cast("RSAPrivateKey", load_pem_private_key(pem, password=None))

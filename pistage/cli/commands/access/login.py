@@ -8,6 +8,8 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
+lazy import getpass
+lazy import webbrowser
 
 import click
 
@@ -170,8 +172,6 @@ async def _log_in_by_code(client: Client, project: str | None, *, has_browser: b
     stdio.print_message(f"your code is {device_login['code']}", bold=True)
     stdio.print_message(f"confirm it within {device_login['expires_in_s'] // 60} minutes at {url}")
     if has_browser or (has_browser is None and has_display(os.environ, sys.platform)):
-        import webbrowser
-
         if not webbrowser.open(url):
             stdio.print_message("could not start a browser: open the URL yourself")
     while (token := await client.fetch_device_token(device_login["secret"])) is None:
@@ -195,8 +195,6 @@ def _new_password() -> str:
 
 def _password(prompt: str) -> str:
     if sys.stdin.isatty():
-        import getpass
-
         try:
             password = getpass.getpass(prompt)
         except EOFError:

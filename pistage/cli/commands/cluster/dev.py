@@ -28,6 +28,11 @@ from pistage.config.converters import expand_home
 from pistage.config.layers import Config, read_token
 from pistage.core.runtimes import RUNTIMES
 from pistage.errors import Code, PistageError
+lazy from pistage.cli.follow_options import FollowOptions
+lazy from pistage.cli.foreground import follow_to_end
+lazy from pistage.cli.process.diagnostics import start_logging
+lazy from pistage.cli.process.memory import long_lived
+lazy from pistage.predefined import example
 
 NEXT_COMMANDS = """in another terminal:
   pistage run FILE        run a pipeline
@@ -77,9 +82,6 @@ def dev_verb(
     verbose: int,
     config: Config[ClientConfig],
 ) -> int:
-    from pistage.cli.process.diagnostics import start_logging
-    from pistage.cli.process.memory import long_lived
-
     with long_lived():
         embedded.load_services(needs_agent=True)
     start_logging(verbose, quiet=True)
@@ -219,10 +221,6 @@ def _over_http(url: str, home: LocalDataDir) -> str:
 
 
 async def _demo(client: Client, *, is_plain: bool) -> int:
-    from pistage.cli.follow_options import FollowOptions
-    from pistage.cli.foreground import follow_to_end
-    from pistage.predefined import example
-
     run = await client.submit_run({"definition": example("demo").text})
     ended = await follow_to_end(Connection(client=client, is_embedded=True), run, FollowOptions(is_plain=is_plain))
     return run_follower.print_result(ended)

@@ -17,6 +17,8 @@ import click
 from pistage.cli.screen import stdio
 from pistage.config.addresses import DEFAULT_PORT, is_loopback
 from pistage.errors import Code, PistageError
+lazy from pistage.master.secrets.cluster_key import make_key_file
+lazy from pistage.master.tls.certificates import read_authorities
 
 TOKEN_BYTES: Final = 32
 
@@ -26,9 +28,6 @@ def write_configuration(directory: Path, masters: Sequence[str]) -> None:
 
     Raises PistageError `conflict` if `directory` already contains any of the files.
     """
-    from pistage.master.secrets.cluster_key import make_key_file
-    from pistage.master.tls.certificates import read_authorities
-
     addresses = ",".join(masters).split(",")  # each option may name several
     urls = [master_url(one) for one in addresses if one.strip()]
     if not urls or len(set(urls)) < len(urls):

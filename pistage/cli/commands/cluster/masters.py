@@ -26,6 +26,18 @@ from pistage.config.client import ClientConfig
 from pistage.config.layers import Config, load, read_token
 from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
+lazy from pistage.cli.commands.cluster.init_files import as_pem, master_url, write_configuration
+lazy from pistage.cli.commands.cluster.install.machine import LocalMachine
+lazy from pistage.cli.commands.cluster.install.options import InstallOptions
+lazy from pistage.cli.commands.cluster.install.steps import install
+lazy from pistage.cli.commands.cluster.restore import print_next_steps, print_reverted_changes, restore_backup
+lazy from pistage.client.backup import BackupCalls
+lazy from pistage.master import recovery
+lazy from pistage.master.backup.create import take_backup
+lazy from pistage.master.consensus.bootstrap import advertised_url, peer_urls
+lazy from pistage.master.recovery import RestoreChoices
+lazy from pistage.master.secrets import cluster_key
+lazy from pistage.master.tls.certificates import read_authorities
 
 if TYPE_CHECKING:
     from pistage.master.backup.create import TakenBackup
@@ -118,8 +130,6 @@ async def remove(client: Client, *, master: str, fmt: str = "table") -> None:
 @stdio.result_option
 @options.client_options
 def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table", verify: bool = False) -> None:
-    from pistage.master.backup.create import take_backup
-
     async def take(client: Client) -> tuple[TakenBackup, list[str]]:
         cluster = await client.fetch_cluster()
         if cluster["command_version"] < _BACKUPS_SINCE:
@@ -165,8 +175,6 @@ def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table",
 @stdio.result_option
 @connected()
 async def confirm(client: Client, fmt: str = "table", *, new_environments: bool = False) -> None:
-    from pistage.client.backup import BackupCalls
-
     is_confirmed = await BackupCalls(client).confirm_restore(new_environments=new_environments)
     stdio.print_message(
         "confirmed: retention deletes old data again" if is_confirmed else "there is no restore to confirm"
@@ -261,8 +269,6 @@ def init(
     *, directory: Path | None, masters: tuple[str, ...], is_install: bool = False, is_dry: bool = False, **given: Any
 ) -> None:
     refuse_unless_local_runs("the configuration of masters needs")
-    from pistage.cli.commands.cluster.init_files import write_configuration
-
     # `given` has the remaining options, such as `admin` and `tls_cert`. They all belong to --install.
     if is_install:
         install_options = {key: value for key, value in given.items() if value is not None}
@@ -277,11 +283,6 @@ def init(
 
 def _install(directory: Path | None, masters: tuple[str, ...], given: Mapping[str, Any], *, is_dry: bool) -> None:
     """Carry out `cluster init --install`. `given` has the other options, named like the fields of `InstallOptions`."""
-    from pistage.cli.commands.cluster.init_files import master_url
-    from pistage.cli.commands.cluster.install.machine import LocalMachine
-    from pistage.cli.commands.cluster.install.options import InstallOptions
-    from pistage.cli.commands.cluster.install.steps import install
-
     machine = LocalMachine()
     if directory is not None and directory.absolute() != machine.config_dir:
         raise click.UsageError(f"--install always writes to {machine.config_dir}; omit DIRECTORY")
@@ -304,8 +305,6 @@ def _install(directory: Path | None, masters: tuple[str, ...], given: Mapping[st
 @click.option("--replace", is_flag=True, help="Rotate: add a new key in front of the key in FILE.")
 @stdio.result_option
 def make_key(*, file: Path, replace: bool, fmt: str = "table") -> None:
-    from pistage.master.secrets import cluster_key
-
     key = cluster_key.replace_key(file) if replace else cluster_key.make_key_file(file)
     stdio.print_message(f"{file}: cluster key {key.fingerprint}")
     if replace:
@@ -339,8 +338,6 @@ def _authorities(settings: MasterConfig) -> str:
     """Return the CA certificates to trust when connecting to other masters, or "" if there is no cluster CA."""
     if settings.tls == "off" or settings.cluster_key_file is None:
         return ""
-    from pistage.master.tls.certificates import read_authorities
-
     return read_authorities(settings.cluster_key_file)
 
 
@@ -356,12 +353,8 @@ def _authorities(settings: MasterConfig) -> str:
 @click.option("--pem", "is_pem", is_flag=True, help="Print PEM, for curl, Prometheus and browsers.")
 @stdio.result_option
 def print_authority(*, file: Path, is_pem: bool, fmt: str = "table") -> None:
-    from pistage.master.tls.certificates import read_authorities
-
     authorities = read_authorities(file)
     if is_pem:
-        from pistage.cli.commands.cluster.init_files import as_pem
-
         authorities = as_pem(authorities).rstrip("\n")
     stdio.print_result({"authority": authorities}, fmt=fmt, text=authorities)
 
@@ -377,9 +370,6 @@ def print_authority(*, file: Path, is_pem: bool, fmt: str = "table") -> None:
 @click.option("--replace", is_flag=True, help="Replace the data even if it is intact.")
 @master_options
 def join(*, replace: bool, settings: MasterConfig) -> None:
-    from pistage.master import recovery
-    from pistage.master.consensus.bootstrap import advertised_url, peer_urls
-
     own_url = advertised_url(settings)
     others = sorted(peer_urls(settings) - {own_url})
     if not others:
@@ -436,9 +426,6 @@ def restore(
     cancel_unfinished: bool = False,
     skip_numbers: int | None = None,
 ) -> None:
-    from pistage.cli.commands.cluster.restore import restore_backup
-    from pistage.master.recovery import RestoreChoices
-
     if trial and replace:
         raise click.UsageError("--trial cannot be used with --replace: give the test restore its own --data-dir")
     choices = RestoreChoices(
@@ -459,10 +446,6 @@ def restore(
 )
 @master_options
 def recover(*, force_new: bool, settings: MasterConfig) -> None:
-    from pistage.cli.commands.cluster.restore import print_next_steps, print_reverted_changes
-    from pistage.master import recovery
-    from pistage.master.consensus.bootstrap import advertised_url
-
     own_url = advertised_url(settings)
     if not settings.data_dir.is_dir():
         raise recovery.no_master_in(settings.data_dir)
@@ -491,8 +474,6 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
 
 def _recoverable(data_dir: Path) -> MasterFiles:
     """Describe the master whose data is in `data_dir`. Raise PistageError if it is damaged or was never a member."""
-    from pistage.master import recovery
-
     try:
         files = recovery.inspect_directory(data_dir)
     except PistageError as error:

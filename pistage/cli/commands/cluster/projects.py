@@ -23,6 +23,7 @@ from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
+lazy from pistage.core.definition.document.units import bytes_of, parse_millicores
 
 if TYPE_CHECKING:
     from pistage.api_types.projects import ListedProject
@@ -38,16 +39,12 @@ def _number(value: str) -> int:
 
 
 def _cores(value: str) -> int:
-    from pistage.core.definition.document.units import parse_millicores
-
     if (milli := parse_millicores(value)) is not None:
         return milli
     return 1000 * _number(value)  # a project's quota may exceed the maximum for a single task
 
 
 def _size(value: str) -> int:
-    from pistage.core.definition.document.units import bytes_of
-
     if (size := bytes_of(value)) is None:
         raise ValueError(f"expected 6Mi or more, such as 500Mi or 10Gi, or none; got {value!r}")
     return size

@@ -23,6 +23,7 @@ from pistage.config.addresses import is_loopback, split_address
 from pistage.config.layers import load, peek, read_token
 from pistage.config.services import AgentConfig, MasterConfig
 from pistage.errors import Code, PistageError
+lazy from pistage.agent.health import HealthPort
 
 log = logging.getLogger("pistage")
 
@@ -130,8 +131,6 @@ async def serve_agent(settings: AgentConfig, config_file: str = "") -> None:
     refuse_unless_allowed(settings)  # before a join token is used up
     health = None
     if settings.health_listen:
-        from pistage.agent.health import HealthPort
-
         health = HealthPort(settings.data_dir)
     health_listener = health.listening(settings.health_listen) if health else nullcontext()
     async with signals.unwrap_exception_group(), health_listener:

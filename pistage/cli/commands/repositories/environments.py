@@ -22,6 +22,7 @@ from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client, all_items
 from pistage.core.repositories.environments import SHARED, SUBMITTED, EnvironmentRule, PauseKind
 from pistage.errors import Code, PistageError
+lazy from pistage.cli.foreground import follow_or_detach
 
 if TYPE_CHECKING:
     from pistage.cli.follow_options import FollowOptions
@@ -303,8 +304,6 @@ async def _roll_back(
         )
         shown = await client.fetch_environment(name, repository=repository)
         await _clear_the_way(client, shown, run, cancel_running=cancel_running)
-        from pistage.cli.foreground import follow_or_detach
-
         return await follow_or_detach(connection, run, follow)
 
 

@@ -17,6 +17,7 @@ from pistage.client import all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
+lazy from pistage.cli.foreground import follow_or_detach
 
 if TYPE_CHECKING:
     from pistage.client import Client, Run
@@ -70,8 +71,6 @@ async def run_and_follow(config: Config[ClientConfig], target: str, body: dict[s
             raise PistageError(Code.NOT_FOUND, f"{target[:200]!r} is not a pipeline of any repository", hint=hint)
         for finding in run.get("warnings") or []:
             stdio.print_message(findings.line(finding, target), fg="yellow")
-        from pistage.cli.foreground import follow_or_detach
-
         return await follow_or_detach(connection, run, follow)
 
 

@@ -18,6 +18,7 @@ from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent
 from pistage.cli.screen.task_tree import TaskTree
 from pistage.core.holds import hint_without_hold
 from pistage.errors import Code, PistageError
+lazy from pistage.cli.screen.shell_terminal import ShellAttachment
 
 if TYPE_CHECKING:
     from pistage.client import Client, Run
@@ -58,8 +59,6 @@ def debug_verb(
 async def _debug(
     config: Config[ClientConfig], what: str, command: tuple[str, ...], step: str | None, *, has_terminal: bool
 ) -> int:
-    from pistage.cli.screen.shell_terminal import ShellAttachment
-
     async with connect(config) as connection:
         run, named = await references.find_task(connection.client, what)
         task = _task_to_debug(run, named)

@@ -17,6 +17,8 @@ from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.core.retention import ALL_PIPELINES, RUNS_MAX
 from pistage.errors import Code, PistageError
+lazy from pistage.core.definition.document.units import bytes_of
+lazy from pistage.core.values.durations import seconds_of
 
 if TYPE_CHECKING:
     from pistage.api_types.runs import Retention
@@ -53,8 +55,6 @@ async def list_retention(client: Client, *, fmt: str) -> None:
 
 
 def _parse_age(value: str) -> float:
-    from pistage.core.values.durations import seconds_of
-
     if value.lower() == "none":
         return _NO_LIMIT
     seconds = seconds_of(value.strip())
@@ -75,8 +75,6 @@ def _parse_history(value: str) -> float:
 
 
 def _parse_size(value: str) -> int:
-    from pistage.core.definition.document.units import bytes_of
-
     if value.lower() == "none":
         return _NO_LIMIT
     size = bytes_of(value.strip())

@@ -14,6 +14,7 @@ from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.task_tree import TaskTree
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
+lazy from pistage.cli.foreground import follow_or_detach
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -91,8 +92,6 @@ async def _retry(
             if line not in previewed:  # something changed while the user was asked
                 stdio.print_message(line)
         stdio.print_message(f"{references.title_of(run)} retries {references.title_of(old)}{_kept(run)}")
-        from pistage.cli.foreground import follow_or_detach
-
         return await follow_or_detach(connection, run, follow)
 
 

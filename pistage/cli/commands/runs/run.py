@@ -34,6 +34,15 @@ from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.config.local_mounts import open_tree
 from pistage.errors import Code, PistageError
+lazy from pistage.cli.commands.repositories.manual_runs import run_and_follow, start_repository_pipeline
+lazy from pistage.cli.commands.runs.remote_runs import run_remotely
+lazy from pistage.cli.commands.triggers import afters, schedules
+lazy from pistage.cli.foreground import follow_or_detach
+lazy from pistage.cli.local.working_tree import body_of, with_name
+lazy from pistage.cli.process.diagnostics import start_logging
+lazy from pistage.cli.screen.trigger_changes import print_changes
+lazy from pistage.cli.working_tree_runs import check_reproduction, chosen_files, print_failed_files
+lazy from pistage.core.definition import lint_pipeline
 
 if TYPE_CHECKING:
     from pistage.api_types.triggers import TriggerChange
@@ -166,8 +175,6 @@ def run_verb(
 
 def _log_if_verbose(verbose: int) -> None:
     if verbose:
-        from pistage.cli.process.diagnostics import start_logging
-
         start_logging(verbose, quiet=True)
 
 
@@ -181,8 +188,6 @@ def _run_options(hold_s: int | None, only: Sequence[str], like: str | None, is_f
 def _run_pushed_commit(
     config: Config[ClientConfig], target: str | None, body: dict[str, Any], follow: FollowOptions
 ) -> int:
-    from pistage.cli.commands.repositories.manual_runs import run_and_follow
-
     return signals.run(run_and_follow(config, target or "", body, follow))
 
 
@@ -224,8 +229,6 @@ def _choose_files(
     is_remote: bool,
 ) -> TreeFiles:
     """Choose the pipeline files to run. `tree` is the working tree's root, and the named file in it or None."""
-    from pistage.cli.working_tree_runs import chosen_files
-
     if not is_remote:
         refuse_unless_local_runs(
             "the files in .pistage/ run on this machine, which needs",
@@ -235,8 +238,6 @@ def _choose_files(
 
 
 def _remote_starter(files: TreeFiles, option_keys: dict[str, Any], repository: str | None) -> _StartRuns:
-    from pistage.cli.commands.runs.remote_runs import run_remotely
-
     return partial(run_remotely, files, option_keys, repository=repository)
 
 
@@ -255,10 +256,6 @@ async def _run_tree_locally(
 
     `top` is the root of the working tree. With `must_ask`, the user must first confirm deployments and use of secrets.
     """
-    from pistage.cli.foreground import follow_or_detach
-    from pistage.cli.local.working_tree import body_of, with_name
-    from pistage.cli.working_tree_runs import check_reproduction, print_failed_files
-
     open_paths = [one["source"] for one in option_keys.get("mounts", ())]
     exit_codes = {}
     lacks_secrets = False
@@ -344,8 +341,6 @@ async def _submit_and_follow(
         if isinstance(result, Triggers):
             _print_triggers(result, run_now_hint, fmt)
             return 0
-        from pistage.cli.foreground import follow_or_detach
-
         return await follow_or_detach(connection, result, follow)
 
 
@@ -367,8 +362,6 @@ async def _submit_with_confirmation(client: Client, body: dict[str, Any], run_no
         if not changes:
             raise
     if body.get("with") or any(one["field"] == "owner" for one in changes):
-        from pistage.cli.screen.trigger_changes import print_changes
-
         print_changes(changes, "this starts no run, but changes")
         stdio.print_message(f"to run it once instead: {run_now_hint}")
         if not terminal.confirms("Apply these changes to all future runs?"):
@@ -385,8 +378,6 @@ async def _start_repository_pipeline_instead(client: Client, body: dict[str, Any
     found" and the name refers to a repository.
     """
     if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
-        from pistage.cli.commands.repositories.manual_runs import start_repository_pipeline
-
         rest = {key: value for key, value in body.items() if key != "action"}
         run = await start_repository_pipeline(client, body["action"], rest)
         if run is not None:
@@ -396,8 +387,6 @@ async def _start_repository_pipeline_instead(client: Client, body: dict[str, Any
 
 def _refuse_triggers(target: str, body: dict[str, Any], now_command: str) -> None:
     """Raise PistageError `usage` for a schedule or an `after` trigger, which an embedded cluster cannot serve."""
-    from pistage.core.definition import lint_pipeline
-
     found = lint_pipeline(body.get("definition", ""), actions=None)
     if found.schedules or found.afters:
         what = "has a schedule" if found.schedules else "runs after other runs"
@@ -409,9 +398,6 @@ def _refuse_triggers(target: str, body: dict[str, Any], now_command: str) -> Non
 
 
 def _print_triggers(triggers: Triggers, run_now_hint: str, fmt: str) -> None:
-    from pistage.cli.commands.triggers import afters, schedules
-    from pistage.cli.screen.trigger_changes import print_changes
-
     print_changes(triggers.changes)
     # The hint must appear only once. If there are schedules, `schedules.print_registered` prints it. In that case,
     # `afters.print_registered` gets an empty `again` and the target "-" (stdin), for which it prints no hint.

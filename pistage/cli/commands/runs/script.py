@@ -26,6 +26,9 @@ from pistage.core import limits
 from pistage.core.values.text import position_after
 from pistage.errors import Code, PistageError
 from pistage.files import decoded, display_name, read_bytes
+lazy from pistage.cli.foreground import follow_to_end
+lazy from pistage.cli.process.diagnostics import start_logging
+lazy from pistage.core.definition import script_document
 
 if TYPE_CHECKING:
     from pistage.cli.follow_options import FollowOptions
@@ -93,8 +96,6 @@ def script_verb(
     **given: Any,
 ) -> int:
     if verbose:
-        from pistage.cli.process.diagnostics import start_logging
-
         start_logging(verbose, quiet=True)
     _refuse_undecodable(args)
     code, name = _read_script(file)
@@ -108,8 +109,6 @@ def script_verb(
         body["stdin"] = {"base64": base64.b64encode(stdin).decode()}
     body = {key: value for key, value in body.items() if value not in (None, [], {})}
     if is_shown:
-        from pistage.core.definition import script_document
-
         terminal.echo(script_document(code, {key: value for key, value in body.items() if key != "script"}))
         return 0
     shows_agent_notes = bool(verbose or given["image"])  # the agent's notes say how it runs the script
@@ -132,8 +131,6 @@ async def _run(
             terminal.echo(run["id"])
             stdio.print_message(f"to follow it: pistage watch {shlex.quote(title)}")
             return 0
-        from pistage.cli.foreground import follow_to_end
-
         if is_verbose:
             stdio.print_message(f"run {title} {run['id']}")
         return _report_end(await follow_to_end(connection, run, follow), is_verbose=is_verbose)

@@ -17,6 +17,8 @@ from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.client.workers import Workers
 from pistage.errors import Code, PistageError
+lazy from pistage.cli.follow_options import FollowOptions
+lazy from pistage.cli.foreground import follow_to_end
 
 if TYPE_CHECKING:
     from pistage.client import Run
@@ -40,9 +42,6 @@ def watch_verb(run: str, plain: bool, config: Config[ClientConfig], fmt: str = "
 
 
 async def _watch(config: Config[ClientConfig], name: str, *, is_plain: bool, fmt: str) -> int:
-    from pistage.cli.follow_options import FollowOptions
-    from pistage.cli.foreground import follow_to_end
-
     async with connect(config, needs_agent=True) as connection:
         run = await references.with_run(connection.client.fetch_run, name, is_reading=True)
         ended = await follow_to_end(connection, run, FollowOptions(is_plain=is_plain).in_format(fmt))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
+lazy import asyncio
 
 import click
 
@@ -34,6 +35,7 @@ from pistage.config.layers import Config
 from pistage.core.log_excerpts import LOG_LINES, relevant_lines
 from pistage.core.wording import actor_name
 from pistage.errors import Code, PistageError
+lazy from pistage.git.user_git import run_git_in_tree
 
 if TYPE_CHECKING:
     from pistage.client import Why
@@ -78,10 +80,6 @@ def why_verb(*, what: str | None, fmt: str, config: Config[ClientConfig]) -> Non
 
 def _current_head() -> tuple[str, str]:
     """Return the working tree's commit, and its branch or ""."""
-    import asyncio
-
-    from pistage.git.user_git import run_git_in_tree
-
     words = ("rev-list", "-1", "--ignore-missing", "HEAD", "--")  # prints nothing if there is no commit yet
     top = find_tree_root(Path())
     commit = b"" if top is None else asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_TIMEOUT_S)).strip()

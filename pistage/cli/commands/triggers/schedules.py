@@ -25,6 +25,7 @@ from pistage.config.layers import Config
 from pistage.core.values.json_writer import to_request
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
+lazy from pistage.core.cron import CronError, cron_step_warnings, next_after, parse_cron, zone_named
 
 if TYPE_CHECKING:
     from pistage.client import Schedule
@@ -259,8 +260,6 @@ def next_times(*, subject: str, timezone: str, count: int, config: Config[Client
 
 
 def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
-    from pistage.core.cron import CronError, cron_step_warnings, next_after, parse_cron, zone_named
-
     try:
         cron = parse_cron(expression)
         zone = zone_named(timezone)
@@ -377,6 +376,4 @@ def _parsed(text: str) -> datetime:
 
 
 def _local(at: datetime, zone: str) -> str:
-    from pistage.core.cron import zone_named
-
     return at.astimezone(zone_named(zone)).strftime("%a %Y-%m-%d %H:%M:%S %z")

@@ -22,6 +22,8 @@ from pistage.config.layers import Config
 from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret
+lazy from pistage.core.values.parameters import value_of_flag
+lazy from pistage.core.values.scalars import Boolean, Number
 
 if TYPE_CHECKING:
     from pistage.client import Webhook
@@ -207,9 +209,6 @@ def _values_matching(text: str) -> list[Any]:
     and `1`. The words `true`, `false` and `null` match only those JSON literals. A double-quoted VALUE matches only a
     string.
     """
-    from pistage.core.values.parameters import value_of_flag
-    from pistage.core.values.scalars import Boolean, Number
-
     with suppress(ValueError):  # text with an unbalanced quote is not JSON, and is handled below
         if text.startswith('"') or text in {"true", "false", "null"}:
             return [json.loads(text)]

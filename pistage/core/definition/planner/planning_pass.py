@@ -71,6 +71,7 @@ from pistage.core.sparse import sparse_size
 from pistage.core.trigger_settings import After
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, SourcePosition, shortened
 from pistage.value import replace
+lazy from pistage.core.definition.other_tools.porting import ported_draft
 
 _NO_TIME = 0  # `PlanningPass.now_ms` if the run has its own logical date, or if the caller gave no time
 
@@ -211,8 +212,6 @@ class PlanningPass:
 
     def _report_porting_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:
         """Report all the changes needed to port pipelines written for other tools."""
-        from pistage.core.definition.other_tools.porting import ported_draft  # noqa: PLC0415 - rarely needed
-
         # No run will be created, so check the drafts as lint does.
         self.renderer.is_strict = False
         self.library.is_strict = False

@@ -35,6 +35,8 @@ from pistage.core.values.nodes import ListNode, Node, ScalarNode, is_true, short
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
 from pistage.value import Frozen, replace
+lazy from pistage.core.definition.templates.condition_warnings import condition_problems
+lazy from pistage.core.definition.templates.expressions import conjuncts_of
 
 _KEYWORDS = frozenset(When)
 #: GitHub Actions' `failure()`, optionally followed by `&& CONDITION`. The groups are the keyword and the condition.
@@ -199,8 +201,6 @@ def _without_status_function(node: Node | None, renderer: Renderer) -> Node | No
     keyword, condition = found.groups()
     if condition is None:
         return replace(node, text=keyword)
-    from pistage.core.definition.templates.expressions import conjuncts_of  # noqa: PLC0415 - Jinja2 takes long to import
-
     # Parse it with `true` in place of the function. The rewrite is valid only if `and` is the outermost operator, which
     # it is not in `failure() && .x || .y`.
     match renderer.segments_of(f"true and {condition}"):
@@ -212,8 +212,6 @@ def _without_status_function(node: Node | None, renderer: Renderer) -> Node | No
 
 def _is_false_without_git(node: Node | None, scope: Scope, renderer: Renderer) -> bool:
     """Return whether a condition is `a and b …` with a false operand that reads only ordinary parameters."""
-    from pistage.core.definition.templates.expressions import conjuncts_of  # noqa: PLC0415 - Jinja2 takes long to import
-
     segments = renderer.segments_of(node.text.strip()) if isinstance(node, ScalarNode) else ()
     if len(segments) != 1 or not isinstance(segments[0], Expression):
         return False
@@ -236,8 +234,6 @@ def _report_odd_condition(node: ScalarNode, scope: Scope, renderer: Renderer, re
     """
     if node.text.isidentifier():
         return
-    from pistage.core.definition.templates.condition_warnings import condition_problems  # noqa: PLC0415 - Jinja2 takes long to import
-
     segments = renderer.segments_of(node.text)
     expressions = [one for one in segments if isinstance(one, Expression)]
     if expressions and any(isinstance(one, str) for one in segments):

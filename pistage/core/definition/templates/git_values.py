@@ -23,6 +23,7 @@ from pistage.core.definition.templates.values import Expression, Value
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.values.nodes import shortened
 from pistage.errors import closest_match
+lazy from pistage.core.definition.templates.expressions import paths_of
 
 GIT: Final = "git"
 _ORIGIN: Final = "the commit"
@@ -126,8 +127,6 @@ def expressions_in(segments: Sequence[Segment]) -> Iterator[Expression]:
 
 def unknown_git_fields(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each field of `.git` that a template reads but that does not exist."""
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
-
     for expression in expressions_in(segments):
         for path in paths_of({GIT}, expression.tree):
             if problem := _problem_of_path(path):
@@ -162,8 +161,6 @@ def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
     A runtime expression stores just those fields, so that it stays identical across commits and across edits of a pull
     request where possible.
     """
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - see `unknown_git_fields`
-
     trees = [expression.tree for expression in expressions_in(segments)]
     fields = [_git_field_of(path) for tree in trees for path in paths_of({GIT}, tree)]
     reads_all_of_git = () in fields

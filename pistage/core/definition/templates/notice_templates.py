@@ -15,6 +15,7 @@ from pistage.core.definition.templates.parameter_checks import given_value
 from pistage.core.definition.templates.template import Segment, parse_template, value_of_expression
 from pistage.core.definition.templates.values import Expression, Fuel, TemplateError, Value, is_truthy, text_of
 from pistage.errors import Code, PistageError, closest_match
+lazy from pistage.core.definition.templates.expressions import paths_of
 
 FUEL_BYTES: Final = 4 * limits.MIB  # CPU budget for one body: about a tenth of a second
 #: While a body is too large, its strings are cut to each of these lengths in turn, and its lists to a tenth of that.
@@ -128,8 +129,6 @@ def _with_field(value: Any, path: Sequence[str]) -> Any:
 
 
 def _paths_of(expression: Expression) -> Iterator[tuple[str, ...]]:
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
-
     return paths_of(expression.names, expression.tree)
 
 

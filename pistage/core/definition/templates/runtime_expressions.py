@@ -19,6 +19,7 @@ from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import shortened
 from pistage.core.values.structures import leaves_of
 from pistage.value import Frozen, field
+lazy from pistage.core.definition.templates.expressions import paths_of
 
 NEEDS: Final = "needs"
 MATRIX: Final = "matrix"
@@ -233,8 +234,6 @@ def paths_in(segments: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
     """Yield each reference to `.needs` or `.matrix` in a template, as a tuple such as ("needs", "build", "outputs",
     "version").
     """
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
-
     for segment in segments:
         match segment:
             case Expression():

@@ -16,6 +16,7 @@ from pistage.core.definition.templates.scope import Scope, ScopedParameter
 from pistage.core.definition.templates.template import Segment
 from pistage.core.plans.scheduled_time import SCHEDULE_NAMES, ScheduledTime
 from pistage.core.values.nodes import Node, ScalarNode, shortened, walk_nodes
+lazy from pistage.core.definition.templates.expressions import paths_of
 
 SCHEDULE: Final = "schedule"
 _FIELDS: Final = (*SCHEDULE_NAMES, "weekday", "is_latest")
@@ -85,8 +86,6 @@ def days_added_in(node: Node | None) -> int:
 
 def problems_of_schedule(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each field of `.schedule` that a template reads but that does not exist."""
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
-
     for expression in expressions_in(segments):
         for path in paths_of({SCHEDULE}, expression.tree):
             if len(path) > 1 and path[1] not in _FIELDS:

@@ -9,6 +9,7 @@ from pistage.core.definition.templates.secret_values import SecretStructure, Sec
 from pistage.core.definition.templates.template import Template, render, value_of_expression
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, text_of
 from pistage.core.values.structures import leaves_of
+lazy from pistage.core.definition.templates.expressions import is_path
 
 
 def text_with_secrets(template: Template, values: Mapping[str, Value], secret: str, fuel: Fuel) -> str | None:
@@ -40,8 +41,6 @@ def _passed_on(template: Template, used: Mapping[str, Value], fuel: Fuel) -> str
     """
     if template.expression is None:
         return None
-    from pistage.core.definition.templates.expressions import is_path  # noqa: PLC0415 - imports Jinja2, which plain text does not need
-
     value = value_of_expression(template.expression, used, fuel)
     if isinstance(value, SecretText):
         return value

@@ -23,6 +23,8 @@ from pistage.core.definition.templates.values import (
 )
 from pistage.core.values.nodes import Node, ScalarNode, walk_nodes
 from pistage.value import Frozen, Mutable, field
+lazy from pistage.core.definition.templates.evaluation import evaluate
+lazy from pistage.core.definition.templates.expressions import parse_expression
 
 #: Jinja2's tag names, which make `{%` start a tag. Only `if`, `elif`, `else`, `endif` and `raw` are allowed.
 _TAGS = "if|elif|else|import|from|include|extends|(?:end)?(?:if|raw|for|set|macro|call|filter|block|with|autoescape)"
@@ -128,8 +130,6 @@ def value_of_expression(expression: Expression, names: Mapping[str, Value], fuel
 
 
 def _evaluated(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -> Value:
-    from pistage.core.definition.templates.evaluation import evaluate  # noqa: PLC0415 - imports Jinja2, which plain text does not need
-
     return evaluate(expression.tree, names, fuel)
 
 
@@ -259,8 +259,6 @@ class _Parser(Mutable, kw_only=False):
     def _expression(self, source: str, where: str) -> Expression:
         if not source.strip():
             raise TemplateError(f"a '{where}' is empty", RAW_HINT)
-        from pistage.core.definition.templates.expressions import parse_expression  # noqa: PLC0415 - see `_evaluated`
-
         expression = parse_expression(source, self.fuel)
         self.names |= expression.names
         self.guarded |= expression.guarded

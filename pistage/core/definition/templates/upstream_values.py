@@ -20,6 +20,7 @@ from pistage.core.definition.templates.template import Segment
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, text_of
 from pistage.core.plans.plan import Task
 from pistage.core.values.nodes import shortened
+lazy from pistage.core.definition.templates.expressions import paths_of
 
 AFTER: Final = "after"
 #: The `input_text` of `.after`, and of the parameters that are derived from it.
@@ -45,8 +46,6 @@ def has_upstream(scope: Scope) -> bool:
 
 def problems_of_upstream(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each field of `.after` that a template reads but that does not exist."""
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
-
     for expression in expressions_in(segments):
         for path in paths_of({AFTER}, expression.tree):  # such as ("after", "state")
             if len(path) > 1 and path[1] not in _NAMES:

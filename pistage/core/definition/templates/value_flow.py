@@ -3,16 +3,17 @@
 In `.git.tag if .release else 'none'`, the value `.git.tag` can reach the result, and `.release` is only tested. A value
 is given as a path, such as ("git", "tag").
 
-Jinja2 is imported inside the functions, because a file without templates does not need it.
+Jinja2 is imported lazily, because a file without templates does not need it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from jinja2 import nodes
+lazy from jinja2 import nodes
+
+lazy from pistage.core.definition.templates.expressions import is_path, paths_of
 
 _NUMERIC_FILTERS: Final = frozenset({"length", "count", "int", "float"})  # no text passes through these
 _QUOTING_FILTERS: Final = frozenset({"q", "quote"})
@@ -20,10 +21,6 @@ _QUOTING_FILTERS: Final = frozenset({"q", "quote"})
 
 def paths_in_result(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
     """Yield each value that can end up in an expression's result. Values that are only compared or tested cannot."""
-    from jinja2 import nodes  # noqa: PLC0415 - see the module's docstring
-
-    from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - imports Jinja2
-
     match tree:
         case nodes.Compare() | nodes.Test() | nodes.Not():
             return
@@ -48,10 +45,6 @@ def paths_only_tested(root: str, tree: nodes.Node, *, is_tested: bool) -> Iterat
 
     `is_tested` says whether `tree` itself is only tested, like the condition of an `if`.
     """
-    from jinja2 import nodes  # noqa: PLC0415 - see the module's docstring
-
-    from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - imports Jinja2
-
     if is_path(tree):
         if is_tested:
             yield from paths_of({root}, tree)
@@ -69,15 +62,11 @@ def paths_only_tested(root: str, tree: nodes.Node, *, is_tested: bool) -> Iterat
 
 def is_quoted(tree: nodes.Node) -> bool:
     """Return whether an expression ends in a shell-quoting filter."""
-    from jinja2 import nodes  # noqa: PLC0415 - see the module's docstring
-
     return isinstance(tree, nodes.Filter) and tree.name in _QUOTING_FILTERS
 
 
 def unquoted_operands(tree: nodes.Node) -> list[nodes.Node]:
     """Split an expression into the operands that can form its result, and omit those that end in a quoting filter."""
-    from jinja2 import nodes  # noqa: PLC0415 - see the module's docstring
-
     if isinstance(tree, nodes.CondExpr | nodes.Concat | nodes.And | nodes.Or):
         children = tree.iter_child_nodes(exclude=("test",))
         return [operand for child in children for operand in unquoted_operands(child)]

@@ -21,6 +21,7 @@ from pistage.master.sso.claims import ProviderUser
 from pistage.master.sso.roles import organization_of
 from pistage.master.state.queries.repositories import forge_queries
 from pistage.value import replace
+lazy from pistage.master.repositories.forges.github import api_url_of
 
 if TYPE_CHECKING:
     from pistage.master.sso.provider import IdentityProvider
@@ -80,8 +81,7 @@ class StoredSso:
         return user
 
     def _client_of(self, project: str, registered: RegisteredForge) -> IdentityProvider | None:
-        from pistage.master.repositories.forges.github import api_url_of  # noqa: PLC0415 - most masters have none
-        from pistage.master.sso import github, provider  # noqa: PLC0415 - as above
+        from pistage.master.sso import github, provider  # noqa: PLC0415 - most masters have no single sign-on
 
         forge = registered.settings
         if forge.login is None:

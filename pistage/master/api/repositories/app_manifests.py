@@ -42,6 +42,8 @@ from pistage.master.web import bodies, csrf, http
 from pistage.master.web.console import plain_page
 from pistage.master.web.permissions import Permission
 from pistage.value import Hidden, Mutable, replace
+lazy from pistage.master.repositories.forges import github
+lazy from pistage.master.repositories.forges.github import api_url_of
 
 _PATH: Final = "/api/v1/github-app"
 _FLOW_S: Final = 3600.0  # GitHub also allows one hour to complete a flow
@@ -182,8 +184,6 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
 
     async def _convert(self, forge: Forge, code: str) -> _App:
         """Exchange the code that GitHub gave the browser for the new App and its credentials."""
-        from pistage.master.repositories.forges import github  # noqa: PLC0415 - imported on first use
-
         api = ForgeHttp(self.remotes.session, github.api_url_of(forge.url), forge.authority, headers=github.API_VERSION)
         try:
             async with provider_errors_as_conflict():
@@ -226,8 +226,6 @@ def _is_out_of_reach(base: str, github_url: str) -> bool:
     GitHub rejects a manifest with such a webhook. Only a GitHub on this machine reaches a loopback address, and only a
     self-hosted one reaches a private IP address. Any other host name is assumed to be reachable.
     """
-    from pistage.master.repositories.forges.github import api_url_of  # noqa: PLC0415 - imported on first use
-
     host = URL(base).host or ""
     if _is_local(host):
         return not _is_local(URL(github_url).host or "")

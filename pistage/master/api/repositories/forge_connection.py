@@ -42,6 +42,9 @@ from pistage.master.sso.roles import organization_of
 from pistage.master.state.queries.repositories import forge_queries, repository_queries
 from pistage.master.web import http
 from pistage.value import Mutable, field, replace
+lazy from pistage.master.repositories.forges.gitea_account import GiteaAccount
+lazy from pistage.master.repositories.forges.github import GitHubApi
+lazy from pistage.master.repositories.forges.gitlab import GitLabApi
 
 _SCOPES_S = 5.0  # the timeout of the optional requests that check token scopes and teams
 
@@ -171,8 +174,6 @@ class ForgeConnection(Mutable):
 
         Return a function that creates an OAuth application.
         """
-        from pistage.master.repositories.forges.gitea_account import GiteaAccount  # noqa: PLC0415 - rarely needed
-
         account = GiteaAccount(self.remotes.session, self.forge, self.sent.username, self.sent.password)
         await stack.enter_async_context(account.undoing_on_error())
         self.credentials = await account.create_tokens()
@@ -266,8 +267,6 @@ class ForgeConnection(Mutable):
         """Point the App's webhook, if it has one, at this cluster's current public URL."""
         if not self.forge.hook_url:
             return
-        from pistage.master.repositories.forges.github import GitHubApi  # noqa: PLC0415 - imported on first use
-
         assert isinstance(api, GitHubApi)
         base = self.store.settings.public_url or public_url_known_to(self.forge)
         url = base + http.in_project(FORGE_HOOK_PATH + self.name, self.project)
@@ -396,8 +395,6 @@ def _creator_at_gitlab(forge: Forge, api: ForgeApi) -> CreateApplication | None:
     """Return a function that creates an OAuth application at GitLab, or None for any other provider."""
     if forge.kind is not ForgeKind.GITLAB:
         return None
-    from pistage.master.repositories.forges.gitlab import GitLabApi  # noqa: PLC0415 - imported on first use
-
     assert isinstance(api, GitLabApi)
 
     async def create(redirect_uri: str) -> tuple[str, str]:

@@ -14,6 +14,7 @@ from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.remotes import RegisteredForge
 from pistage.master.web import http
 from pistage.value import Frozen
+lazy from pistage.master.repositories.forges.github import GitHubApi
 
 _DELIVERY_WAIT_S = 10.0
 _TRUST_HINT: Final = (
@@ -110,8 +111,6 @@ async def fetch_app_hook(forge: RegisteredForge, *, has_missed: bool = False) ->
     Pass `has_missed` when asking on behalf of a repository that has missed a delivery. The webhook is then reported as
     unconfirmed, even if it delivers for other repositories.
     """
-    from pistage.master.repositories.forges.github import GitHubApi  # noqa: PLC0415 - imported on first use
-
     assert isinstance(forge.api, GitHubApi)
     shown = AddedHook(url=forge.settings.hook_url, is_public_url=True, is_made=True)
     if forge.settings.is_hook_confirmed and not has_missed:

@@ -34,6 +34,7 @@ from pistage.master.repositories.forges.interface import (
 from pistage.master.repositories.forges.locations import fetch_locations
 from pistage.master.repositories.forges.request_queue import RequestQueue
 from pistage.validation import Model
+lazy from pistage.master.repositories.forges import github_app
 
 if TYPE_CHECKING:
     from pistage.master.repositories.forges.github_app import GitHubApp
@@ -112,8 +113,6 @@ class GitHubApi:
         # For an App: a client with a rate limit of its own for each account that owns repositories.
         self._by_owner: defaultdict[str, ForgeHttp] = defaultdict(self._http.with_own_limit)
         if forge.app_id:
-            from pistage.master.repositories.forges import github_app  # noqa: PLC0415 - slow to import
-
             self._app = github_app.GitHubApp(self._http, forge.app_id, credentials.app_key)
 
     @property

@@ -121,7 +121,7 @@ def test_phases_of_the_compose_file_need_no_systemd(machine, options, capsys, mo
     services = yaml.safe_load((ROOT / "conf/deploy/compose-team.yaml").read_bytes())["services"]
     assert {one["pull_policy"] for one in services.values()} == {"never"}
     (machine.root / "run/systemd/system").rmdir()
-    monkeypatch.setattr("pistage.cli.commands.cluster.install.machine.LocalMachine", lambda: machine)
+    monkeypatch.setattr("pistage.cli.commands.cluster.masters.LocalMachine", lambda: machine)
     for before, role, links in (("files", "master", 0), ("setup", "agent", 1)):
         (line,) = re.findall(r"cluster init [-a-z ]+", " ".join(services[before]["entrypoint"]))
         assert execute([*line.split(), "--master", options.url, "--runtime", "oci"]) == 0

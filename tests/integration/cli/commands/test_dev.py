@@ -16,7 +16,7 @@ def test_bind_paths_allow_a_linked_directory_by_both_names(tmp_path, monkeypatch
         allowed.extend(choose().open_paths)
 
     monkeypatch.setattr("pistage.cli.commands.cluster.dev._dev", dev)
-    monkeypatch.setattr("pistage.cli.process.diagnostics.start_logging", lambda *_, **__: None)
+    monkeypatch.setattr("pistage.cli.commands.cluster.dev.start_logging", lambda *_, **__: None)
     paths = f"{tmp_path}/tmp/shop, {tmp_path}/tmp/../other"
     assert execute(["dev", "--listen", "127.0.0.1:0", "--runtime", "host", "--bind-paths", paths]) == 0
     for path in ("tmp/shop", "private/tmp/shop", "private/other"):

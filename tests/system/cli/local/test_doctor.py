@@ -46,7 +46,7 @@ async def test_oci_image_check_leaves_all_directories_unchanged(tmp_path: Path) 
 def test_no_container_is_started_if_it_would_move_cgroup_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("pistage.agent.runtimes.oci.cgroups.would_move_processes", lambda: True)
+    monkeypatch.setattr("pistage.cli.commands.doctor.would_move_processes", lambda: True)
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none.sock")
     execute(["doctor", "--data-dir", str(tmp_path)])
     assert "note  oci: not tried" in capsys.readouterr().out

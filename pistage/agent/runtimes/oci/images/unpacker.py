@@ -25,6 +25,8 @@ from contextlib import closing, suppress
 from functools import partial
 from itertools import chain
 from typing import IO, Final, NamedTuple, cast
+lazy import bz2
+lazy import lzma
 
 #: The disk space that each entry is assumed to take in addition to its content.
 ENTRY_BYTES: Final = 4096
@@ -155,9 +157,6 @@ def _decompress_gzip(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 def _decompress_xz_or_bzip2(pieces: Iterator[bytes], *, is_xz: bool) -> Iterator[bytes]:
     """Decompress xz or bzip2 data, which Docker accepts although no media type exists for them."""
-    import bz2  # noqa: PLC0415 -- few layers need them, and Python can be built without
-    import lzma  # noqa: PLC0415
-
     stream = _Stream(pieces, sys.maxsize)
     try:
         reader_class = lzma.LZMAFile if is_xz else bz2.BZ2File

@@ -222,7 +222,7 @@ def test_saved_login_is_ignored_by_dev_and_explicit_config_files(
         tokens.append(read_token(config.settings))
 
     monkeypatch.setattr("pistage.cli.commands.cluster.dev._dev", dev)
-    monkeypatch.setattr("pistage.cli.process.diagnostics.start_logging", lambda *_, **__: None)
+    monkeypatch.setattr("pistage.cli.commands.cluster.dev.start_logging", lambda *_, **__: None)
     assert (execute(["dev", "--listen", "127.0.0.1:0"]), tokens) == (0, [None])
 
 

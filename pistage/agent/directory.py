@@ -12,6 +12,7 @@ from pistage import platforms
 from pistage.config.services import AgentConfig
 from pistage.core import ids
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.wire import new_id
 
 
@@ -41,7 +42,7 @@ def lock_directory(settings: AgentConfig) -> Iterator[str]:
 
 def _agent_id(settings: AgentConfig) -> str:
     file = settings.data_dir / "id"
-    if file.exists():
+    if exists(file):
         known = file.read_text(encoding="ascii").strip()
         if ids.is_id(known):
             return known

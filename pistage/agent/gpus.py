@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
+from pistage.file_status import exists
 from pistage.value import Frozen, Mutable, replace
 
 Vendor = Literal["nvidia", "amd"]
@@ -60,7 +61,7 @@ def _nvidia_gpu(information_file: Path, index: int) -> Gpu:
 
 
 def _of_amd(root: Path) -> tuple[Gpu, ...]:
-    if not (root / KFD.removeprefix("/")).exists():
+    if not exists(root / KFD.removeprefix("/")):
         return ()  # without it the card can display, but not compute
     texts = [_text(node) for node in (root / "sys/class/kfd/kfd/topology/nodes").glob("*/properties")]
     if texts:

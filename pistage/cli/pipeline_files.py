@@ -15,6 +15,7 @@ lazy import hashlib
 from pistage.cli.screen import stdio
 from pistage.config.converters import expand_home
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists, is_dir, is_file
 from pistage.files import display_name, read_mapping, read_text
 lazy from pistage.core.definition import ActionText, Catalogue, lint_pipeline, script_document
 lazy from pistage.core.plans.languages import DEFAULTS, detected
@@ -45,10 +46,10 @@ def submission(
     """
     body: dict[str, Any] = {}
     is_script = False
-    if target == "-" or Path(target).is_file() or Path(target).is_fifo():  # `<(…)` and /dev/stdin are pipes
+    if target == "-" or is_file(Path(target)) or Path(target).is_fifo():  # `<(…)` and /dev/stdin are pipes
         is_script, body["definition"] = _definition_in(target, script_name)
     elif Path(target).suffix in _SUFFIXES or _is_path(target):
-        what = "is a directory, not a file" if Path(target).is_dir() else "does not exist"
+        what = "is a directory, not a file" if is_dir(Path(target)) else "does not exist"
         raise PistageError(Code.NOT_FOUND, f"{target} {what}", hint="name a pipeline file, or - for stdin")
     else:
         body["action"] = target
@@ -105,7 +106,7 @@ def mount(text: str) -> dict[str, object]:
     if not (source and colon and is_below_root):
         raise ValueError(f"expected PATH:/WHERE or PATH:/WHERE:ro, such as .:/src, got {text!r}")
     path = expand_home(Path(source)).resolve()
-    if not path.exists():
+    if not exists(path):
         raise ValueError(f"{path} does not exist")
     return {"source": str(path), "target": posixpath.normpath(target), "read_only": is_read_only}
 
@@ -133,7 +134,7 @@ def naming_file_in_errors(target: str, *, is_file: bool = True) -> Iterator[None
 
 def _file_without_suffix(target: str) -> str | None:
     """Return the existing file named `target` plus a YAML or JSON suffix, or None."""
-    return next((target + suffix for suffix in sorted(_SUFFIXES) if Path(target + suffix).is_file()), None)
+    return next((target + suffix for suffix in sorted(_SUFFIXES) if is_file(Path(target + suffix))), None)
 
 
 def parameters(pairs: Sequence[str], files: Sequence[Path]) -> dict[str, Any]:
@@ -214,7 +215,7 @@ def local_actions(directory: Path | None) -> Catalogue:
 def _documents_below(directory: Path) -> Iterator[Path]:
     for file in sorted(directory.rglob("*")):
         is_hidden = any(part.startswith(".") for part in file.relative_to(directory).parts)
-        if file.suffix in _SUFFIXES and not is_hidden and file.is_file():
+        if file.suffix in _SUFFIXES and not is_hidden and is_file(file):
             yield file
 
 

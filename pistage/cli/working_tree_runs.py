@@ -16,6 +16,7 @@ from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.errors import Code, PistageError
+from pistage.file_status import is_file
 
 if TYPE_CHECKING:
     from pistage.client import Run
@@ -57,7 +58,7 @@ def chosen_files(
     choice = choice or EventChoice()
     cluster = config if is_remote else _of_this_machine(config, is_like_run=choice.run is not None)
     named = named or choice.file
-    if named and named == choice.file and not (top / named).is_file():
+    if named and named == choice.file and not is_file(top / named):
         raise PistageError(
             Code.NOT_FOUND, f"--like: this working tree has no {named!r}", hint="check out the run's commit"
         )

@@ -11,6 +11,7 @@ from pistage.config.converters import expand_home
 from pistage.core.values.pem import certificates_in
 from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError, closest_match
+from pistage.file_status import is_file
 from pistage.files import checked_token, read_bytes, read_certificates, read_secret, read_token_file
 lazy from pistage.core.values.nodes import is_null, text_values
 lazy from pistage.files import read_mapping
@@ -72,7 +73,7 @@ def peek(key: str, *, flags: Mapping[str, object], file: Path | None) -> object:
         return value
     try:
         # Only a regular file can be read again; a pipe has already been consumed.
-        node = read_mapping(file, what="the configuration") if file and file.is_file() else None
+        node = read_mapping(file, what="the configuration") if file and is_file(file) else None
     except PistageError, OSError:
         return None
     return text_values(node.entries[key]) if node and key in node.entries else None
@@ -109,7 +110,7 @@ def _names_file(tls_ca: str) -> bool:
     if len(tls_ca) >= _PATH_CHARS_MAX:
         return False
     looks_like_path = tls_ca.startswith(("/", "~")) or "." in tls_ca
-    return looks_like_path or Path(tls_ca).is_file()
+    return looks_like_path or is_file(Path(tls_ca))
 
 
 def _variable(key: str) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
+from pistage.file_status import exists
 from pistage.value import Frozen, field
 
 #: The ref prefix of the server's branches, in both mirrors and checkouts.
@@ -52,7 +53,7 @@ def object_format(commit: str) -> str:
 
 def read_shallow_commits(shallow: Path) -> frozenset[str]:
     """Read a repository's `shallow` file, which lists the commits whose parents are missing."""
-    return frozenset(shallow.read_text(encoding="ascii", errors="replace").split() if shallow.exists() else ())
+    return frozenset(shallow.read_text(encoding="ascii", errors="replace").split() if exists(shallow) else ())
 
 
 def as_lines(lines: Iterable[str]) -> bytes:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.core.paths.display import display_path
+from pistage.file_status import exists, is_file
 from pistage.git.history import History, history_of, read_shallow_commits
 from pistage.git.named_refs import NamedRefs
 from pistage.git.submodules import Submodule, submodules_in
@@ -91,7 +92,7 @@ class LocalRepository:
         in_index = {path for path, mode in listed.modes.items() if mode == SUBMODULE} - outside_sparse_checkout
         fetched = {path for path in in_index & present if await self._is_repository(self.top / path)}
         declared = []
-        if in_index and (self.top / ".gitmodules").is_file():
+        if in_index and is_file(self.top / ".gitmodules"):
             declared = submodules_in(await self.git("config", "--no-includes", "--list", "-z", "--file=.gitmodules"))
         return LocalSubmodules(
             fetched=tuple(sorted(fetched)),
@@ -122,7 +123,7 @@ class LocalRepository:
         self._variables["GIT_OBJECT_DIRECTORY"] = str(scratch / "objects")
         self._variables["GIT_INDEX_FILE"] = str(scratch / "staged")
         self._settings["lfs.storage"] = str(scratch / "lfs")
-        if index.exists():  # keep the mtime, which lets Git skip unchanged files
+        if exists(index):  # keep the mtime, which lets Git skip unchanged files
             await asyncio.to_thread(shutil.copy2, index, scratch / "staged")
         # Clear the two flags that make Git ignore changes to a file, then drop the missing files and add the others.
         await self.update_index(listed.assumed & present, "--no-assume-unchanged")
@@ -167,9 +168,9 @@ class LocalRepository:
         )
 
     async def _is_repository(self, directory: Path) -> bool:
-        if os.path.islink(directory) or not (directory / ".git").exists():  # noqa: ASYNC240, PTH114 - one quick call
+        if os.path.islink(directory) or not exists(directory / ".git"):  # noqa: ASYNC240, PTH114 - one quick call
             return False
-        if (directory / ".git").is_file():
+        if is_file(directory / ".git"):
             return True
         # If `.git` is empty or damaged, Git uses the enclosing repository, and prints the directory's path within it.
         prefix = await LocalRepository(directory, self._timeout_s).git("rev-parse", "--show-prefix")

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from pistage.file_status import is_dir, is_symlink
 from pistage.value import Frozen
 
 #: File modes in Git's notation.
@@ -83,7 +84,7 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
     def is_directory(path: str) -> bool:
         if path not in directories:
             is_reached = is_directory(path.rpartition("/")[0])
-            directories[path] = is_reached and not (top / path).is_symlink() and (top / path).is_dir()
+            directories[path] = is_reached and not is_symlink(top / path) and is_dir(top / path)
         return directories[path]
 
     for path in sorted(listed.modes.keys() | listed.others):
@@ -91,6 +92,8 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
             continue
         try:
             mode = os.lstat(f"{top}/{path}").st_mode  # building a Path would take longer than the system call
+        except PermissionError:  # the file may exist, so leaving it out would give an incomplete tree
+            raise
         except OSError:
             continue
         staged = listed.modes.get(path)  # the mode in Git's index; None for an untracked file

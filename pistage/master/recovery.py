@@ -26,6 +26,7 @@ from pistage import platforms, raft, wire
 from pistage.core import limits, machine
 from pistage.core.machine.cluster import restores
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists, is_file
 from pistage.master.consensus.raft_log import Identity, RaftLog
 from pistage.master.logs.promised_term import promised_term
 from pistage.master.state.checksums import damaged, open_read_only
@@ -118,7 +119,7 @@ def inspect_directory(data_dir: Path) -> MasterFiles | None:
     Raises PistageError `storage` if its files are damaged.
     """
     path = MasterPath.RAFT_LOG.within(data_dir)
-    if not path.exists():
+    if not exists(path):
         founder_id = MasterPath.FOUNDER_ID.within(data_dir)  # this file may exist before there is a Raft log
         left = [one for one in find_entries(data_dir, OnRepair.MOVE_ASIDE) if one != founder_id]
         if left:
@@ -135,7 +136,7 @@ def _read_files(data_dir: Path, log: RaftLog) -> MasterFiles:
     path = state_path(data_dir, log.generation)
     applied = 0
     masters = dict(log.identity.founders)
-    if path.exists():
+    if exists(path):
         with closing(StateDatabase(path)) as state:
             applied = state.position.index
         with closing(open_read_only(path)) as db:
@@ -411,7 +412,7 @@ def recover(
     identity, base = _found_new_group(path, url, term=term, choices=RestoreChoices())
     sync_directory(states)
     aside = _fresh_directory(data_dir, MasterPath.BEFORE_RECOVERY)
-    for file in filter(Path.is_file, MasterPath.RAFT_LOG.find(data_dir)):
+    for file in filter(is_file, MasterPath.RAFT_LOG.find(data_dir)):
         os.link(file, aside / file.name)
     sync_directory(aside)
     # This replaces the Raft log atomically: from here on, the directory belongs to the new cluster.
@@ -426,7 +427,7 @@ def recover(
 
 def _apply_whole_log(log_path: Path, former: Path, path: Path, progress: Callable[[str, int, int], None]) -> None:
     """Copy the state database from `former` to `path`, and apply the remaining Raft log entries to the copy."""
-    if former.exists():
+    if exists(former):
         progress("copying the state", 0, 0)
         copy_state(former, path)
     with closing(RaftLog(log_path)) as log, closing(StateDatabase(path)) as state:

@@ -28,6 +28,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "value": set(),
     "remedies": set(),
     "platforms": set(),
+    "file_status": set(),
     "validation": set(),
     "core": {"errors"},
     "raft": {"errors"},
@@ -238,7 +239,7 @@ def test_packages_import_only_what_the_table_allows() -> None:
         f"{name_of(file)}:{line} imports {other}"
         for file in FILES
         for other, line in rooms_imported(file)
-        if other not in MAY_IMPORT[room_of(file)] | {room_of(file), "value", "platforms", "remedies"}
+        if other not in MAY_IMPORT[room_of(file)] | {room_of(file), "value", "platforms", "file_status", "remedies"}
     )
 
 
@@ -272,6 +273,7 @@ def test_import_table_matches_the_documentation() -> None:
                 "value",
                 "remedies",
                 "platforms",
+                "file_status",
                 "validation",
                 "cli",
                 "__main__",
@@ -399,7 +401,11 @@ def _linux_only(node: ast.Attribute | ast.alias | ast.Constant, file: Path) -> s
 
 def test_pure_packages_do_not_depend_on_the_platform() -> None:
     pure = (file for file in FILES if room_of(file) in PURE)
-    assert_none(name_of(file) for file in pure if any(other == "platforms" for other, _ in rooms_imported(file)))
+    assert_none(
+        name_of(file)
+        for file in pure
+        if any(other in ("platforms", "file_status") for other, _ in rooms_imported(file))
+    )
 
 
 def test_sqlite_and_msgpack_imports_are_confined() -> None:
@@ -473,6 +479,18 @@ def test_no_exception_is_tested_for_an_empty_message_with_or() -> None:
         if isinstance(handler, ast.ExceptHandler) and handler.name
         for node in ast.walk(handler)
         if isinstance(node, ast.BoolOp) and isinstance(node.op, ast.Or) and ast.unparse(node.values[0]) == handler.name
+    )
+
+
+def test_an_unreadable_file_is_never_taken_for_a_missing_one() -> None:
+    """The methods of `Path` return False for every error. Those of `os.DirEntry` and of resources are not affected."""
+    assert_none(
+        f"{name_of(file)}:{node.lineno} uses .{node.func.attr}(): go through pistage.file_status"
+        for file in FILES
+        for node in nodes_of(file)
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and not (node.args or node.keywords)
+        if node.func.attr in ("exists", "is_file", "is_dir", "is_symlink")
+        if ast.unparse(node.func.value) not in ("entry", "shipped")
     )
 
 

@@ -17,6 +17,7 @@ from pistage.agent.checkout.mirror import Mirror
 from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.background import run_concurrently, run_in_thread
+from pistage.file_status import is_file
 from pistage.git.history import History
 from pistage.git.working_files import colliding_paths
 from pistage.wire.clock import boot_id
@@ -96,7 +97,7 @@ class LastCheckout:
         pointers = {}
         for path in paths:
             file = self._files / path
-            is_small = file.is_file() and file.stat().st_size <= _POINTER_BYTES_MAX
+            is_small = is_file(file) and file.stat().st_size <= _POINTER_BYTES_MAX
             found = _POINTER.fullmatch(file.read_bytes()) if is_small else None
             if found is None:
                 continue
@@ -136,7 +137,7 @@ def _begin_update(directory: Path, stamp: bytes) -> bool:
     must write it again after the update.
     """
     file = directory / _STAMP
-    is_same = file.is_file() and file.read_bytes() == stamp
+    is_same = is_file(file) and file.read_bytes() == stamp
     file.unlink(missing_ok=True)
     if not is_same:
         remove_tree(directory)
@@ -145,4 +146,4 @@ def _begin_update(directory: Path, stamp: bytes) -> bool:
 
 
 def _missing(pointers: Mapping[str, _LfsObject]) -> list[str]:
-    return [path for path, (file, size) in pointers.items() if not file.is_file() or file.stat().st_size != size]
+    return [path for path, (file, size) in pointers.items() if not is_file(file) or file.stat().st_size != size]

@@ -20,6 +20,7 @@ from pistage.core import limits
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.core.values.sizes import size_text
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.git.history import REMOTE_BRANCHES, History, history_of, object_format, read_shallow_commits
 from pistage.git.named_refs import NamedRefs
 from pistage.git.program import GitError, run_git
@@ -179,7 +180,7 @@ class Mirror:
         Return a description of the checkout's history. `depth` limits the history as in a shallow clone. A `depth` of 0
         includes the full history of all branches and tags.
         """
-        if not self.repository.exists():
+        if not exists(self.repository):
             await self.empty()
             await self.git("init", "--quiet", "--bare", "--template=", f"--object-format={object_format(commit)}")
         await run_in_thread(self._remove_leftovers)
@@ -220,7 +221,7 @@ class Mirror:
 
     async def _fetch(self, remote: GitRemote, depth: int, *refs: str) -> None:
         wants_full_history = depth == _FULL_HISTORY
-        if (self.repository / "shallow").exists():
+        if exists(self.repository / "shallow"):
             depth_flags = ["--unshallow" if wants_full_history else f"--depth={depth}"]
         elif not wants_full_history and not any(self.repository.glob("objects/pack/*.idx")):  # the mirror is empty
             depth_flags = [f"--depth={depth}"]
@@ -241,7 +242,7 @@ class Mirror:
         try:
             await self._list("--", remote.url, "HEAD", remote=remote, variables=variables)
         except UnreachableError as error:
-            is_redirect = "returned error: 30" in error.message and trace.exists()  # an HTTP status 30x
+            is_redirect = "returned error: 30" in error.message and exists(trace)  # an HTTP status 30x
             if is_redirect and (found := _LOCATION.search(trace.read_text(errors="replace"))):
                 raise RedirectError(found[1]) from None
             raise
@@ -280,7 +281,7 @@ class Mirror:
     def last_refs(self) -> NamedRefs:
         """Return the server's tags and default branch as saved by the last fetch, without contacting the server."""
         file = self.repository / "listed"
-        return NamedRefs.of(file.read_bytes() if file.exists() else b"")
+        return NamedRefs.of(file.read_bytes() if exists(file) else b"")
 
     async def with_refs(self, remote: GitRemote, history: History, refs: NamedRefs) -> History:
         """Return a copy of `history` that also has the tags and branches from `refs` that point to one of its commits.

@@ -21,6 +21,7 @@ from pistage.agent.directory import try_lock
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.background import run_in_thread, wait_at_most
 from pistage.errors import PistageError
+from pistage.file_status import exists, is_dir
 from pistage.git.connections import connection_pool
 from pistage.wire.git import CheckoutAccess
 
@@ -62,9 +63,9 @@ class Mirrors:
         trusted = _name_of(access, "")
         async with self._locked(name) as mirror:
             try:
-                is_new = not mirror.repository.exists()
+                is_new = not exists(mirror.repository)
                 may_copy_trusted = name != trusted and not is_submodule
-                if is_new and may_copy_trusted and (self._directory / trusted).exists():
+                if is_new and may_copy_trusted and exists(self._directory / trusted):
                     async with self._locked(trusted) as other:
                         await mirror.begin_as(other)
                 yield mirror
@@ -117,7 +118,7 @@ class Mirrors:
 
         The mirrors of external contributors are removed first, then the least recently used ones.
         """
-        used_at = {one.name: one.stat().st_mtime for one in self._directory.glob("*") if one.is_dir()}
+        used_at = {one.name: one.stat().st_mtime for one in self._directory.glob("*") if is_dir(one)}
         sizes = {name: await self._size_of(name) for name in used_at}
         total = sum(sizes.values())
         for name in sorted(used_at, key=lambda name: (not name.startswith(_UNTRUSTED), used_at[name])):
@@ -136,7 +137,7 @@ class Mirrors:
         return [
             CachedItem(name=f"mirror={one.name}", used_ns=one.stat().st_mtime_ns, evict=partial(self._evict, one.name))
             for one in self._directory.glob("*")
-            if one.is_dir()
+            if is_dir(one)
         ]
 
     async def _evict(self, name: str) -> bool:
@@ -159,7 +160,7 @@ class Mirrors:
         """Return a mirror's size. If it has been used since it was last measured, compact it first."""
         if name in self._sizes:
             return self._sizes[name]
-        if not (self._directory / name).exists():  # evicted meanwhile
+        if not exists(self._directory / name):  # evicted meanwhile
             return 0
         async with self._locked(name) as mirror:
             with suppress(PistageError):  # the next checkout repairs the mirror

@@ -37,6 +37,7 @@ from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
 from pistage.core.plans.plan import FailureClass
 from pistage.core.repositories.submodule_urls import is_same_server, redirected_url, submodule_url
 from pistage.errors import PistageError
+from pistage.file_status import exists
 from pistage.git.history import REMOTE_BRANCHES, History, is_commit_name
 from pistage.git.named_refs import NamedRefs
 from pistage.git.probe import GitAnswer, probe_git
@@ -178,7 +179,7 @@ class _PartFetcher(Frozen, kw_only=False):
 
     async def add_to_checkout(self) -> None:
         """Add the repository's files and `.git`, and queue its submodules. Replace a corrupt mirror."""
-        mirror_existed = self.mirror.repository.exists()
+        mirror_existed = exists(self.mirror.repository)
         try:
             history, refs, entries = await self._update_mirror()
         except GitError:

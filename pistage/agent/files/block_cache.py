@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.background import run_in_thread
 from pistage.core import limits
+from pistage.file_status import exists
 from pistage.wire.bundles import FileBlock
 
 log = logging.getLogger(__name__)
@@ -116,7 +117,7 @@ class LocalBlockCache:
         path = self._directory / block.name
         if block.length > self._bytes_max:
             return
-        if is_spare and path.exists():  # rewriting the block as a spare would backdate it
+        if is_spare and exists(path):  # rewriting the block as a spare would backdate it
             return
         # Skip a block that is known to be intact and still exists. `find` also marks it as used.
         if block.name in self._verified and self.find(block.name) is not None:
@@ -161,7 +162,7 @@ class LocalBlockCache:
         return DiskCache(directory=self._directory, list_unused=partial(run_in_thread, self._unused))
 
     def _unused(self) -> list[CachedItem]:
-        if not self._directory.exists():
+        if not exists(self._directory):
             return []
         return [
             CachedItem(

@@ -23,6 +23,7 @@ from pistage import platforms
 from pistage.agent.files.unpacked_trees import UnmountableError, UnpackedTree
 from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.process.open_directories import DIRECTORY, MappedDirectory, OpenDirectories
+from pistage.file_status import exists
 from pistage.value import Frozen, field
 from pistage.wire.bundles import Inode
 
@@ -46,7 +47,7 @@ def may_mount() -> bool:
 
     It must run as root on Linux without SELinux, and its mounts must survive a restart of the agent.
     """
-    if not platforms.IS_LINUX or os.geteuid() != 0 or Path("/sys/fs/selinux/enforce").exists():
+    if not platforms.IS_LINUX or os.geteuid() != 0 or exists(Path("/sys/fs/selinux/enforce")):
         return False
     try:
         # A mount outlives this process if the parent process is in the same mount namespace.

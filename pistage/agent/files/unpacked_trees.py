@@ -32,6 +32,7 @@ from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.core.bounded_cache import BoundedCache
 from pistage.core.paths.containment import is_clean
+from pistage.file_status import exists
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
@@ -197,7 +198,7 @@ class UnpackedTrees:
             if attempt_id in tree.holders:
                 tree.holders.remove(attempt_id)
                 tree.used_ns = time.time_ns()
-        if (self.attempts / attempt_id).exists():
+        if exists(self.attempts / attempt_id):
             await run_in_thread(remove_tree, self.attempts / attempt_id)
             await self._remove_leftovers()
 
@@ -216,7 +217,7 @@ class UnpackedTrees:
             # An attempt takes files from the tree "lower/NAME" by renaming them within its overlay. Overlayfs then
             # creates "upper/NAME", so that directory shows that the attempt holds the tree.
             self._trees[directory].holders = {
-                attempt_id for attempt_id, scratch in overlays if (scratch / "upper" / directory.name).exists()
+                attempt_id for attempt_id, scratch in overlays if exists(scratch / "upper" / directory.name)
             }
 
     async def sweep(self, attempts: Collection[str]) -> None:

@@ -18,6 +18,7 @@ from typing import Any
 
 from pistage import platforms
 from pistage.agent.directory import fsync_directory
+from pistage.file_status import exists
 from pistage.wire import pack_value, unpack_value
 
 _HEADER = struct.Struct(">II")  # the length and the CRC-32 of a record's payload
@@ -35,7 +36,7 @@ class Segment:
         self.size = 0
         self.records: list[Any] = []
         #: Whether the file's name is safely on disk. For a new file, that takes an fsync of its directory.
-        self._is_entry_durable = file.exists()
+        self._is_entry_durable = exists(file)
         self._is_durable = self._is_entry_durable  # whether at least part of the file is durable
         self._descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         for end_offset, record in _records(file.read_bytes()):

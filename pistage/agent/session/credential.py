@@ -25,6 +25,7 @@ from pistage.client.tls import cluster_tls_context
 from pistage.config.layers import read_authority
 from pistage.config.services import AgentConfig
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.file_status import exists
 from pistage.value import replace
 from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of, parse_join_token, proof_of
 
@@ -127,7 +128,7 @@ async def _register_or_renew_id(
         await _register(invitation, agent_id, secret, former_secret, deadline)
     except PistageError as refusal:
         # An agent that has a journal may have attempts under its id, so it must keep that id.
-        if refusal.code is not Code.CONFLICT or (settings.data_dir / "journal").exists():
+        if refusal.code is not Code.CONFLICT or exists(settings.data_dir / "journal"):
             raise
         log.warning("the data_dir was copied, so this agent gets a new id: %s", refusal.message)
         await _register(invitation, renew_id(settings), secret, former_secret="", deadline=deadline)

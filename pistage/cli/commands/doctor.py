@@ -26,6 +26,7 @@ from pistage.cli.screen.stops import stop_subject, stop_text
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.value import Frozen, asdict
 lazy from pistage.agent.runtimes.common import apparmor
 lazy from pistage.agent.runtimes.kubernetes.checks import examine_cluster
@@ -153,7 +154,7 @@ def _git() -> Check:
 
 def _disk(directory: Path) -> list[Check]:
     # The directory may not exist yet. Its nearest existing ancestor is then checked.
-    existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
+    existing = next(path for path in (directory, *directory.absolute().parents) if exists(path))
     free = shutil.disk_usage(existing).free
     text = f"{stdio.size(free)} free for {directory}"
     if free < _FREE_BYTES_MIN:

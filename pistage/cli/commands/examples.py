@@ -12,6 +12,7 @@ from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root, relative_path
 from pistage.cli.screen import stdio
 from pistage.errors import Code, PistageError
+from pistage.file_status import is_dir
 from pistage.platforms import IS_WINDOWS
 from pistage.predefined import example, examples
 lazy from pistage.cli.commands.imports import importable_files
@@ -127,7 +128,7 @@ def copy_example(name: str, file: Path | None, fmt: str = "table") -> None:
     chosen = example(name)
     if file is None:
         target = Path(chosen.file)
-    elif file.is_dir():
+    elif is_dir(file):
         target = file / chosen.file
     else:
         target = file

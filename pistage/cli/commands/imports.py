@@ -29,6 +29,7 @@ from pistage.cli.screen import stdio, terminal
 from pistage.core import limits
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
+from pistage.file_status import is_file
 lazy from pistage.cli.local.working_tree import UNIGNORE, list_ignored
 lazy from pistage.importers.crontab import CronMachine
 lazy from pistage.importers.importing import import_foreign_file
@@ -50,7 +51,7 @@ _TO_PROVIDE: Final = {
 def importable_files(top: Path) -> list[Path]:
     """Return the GitHub Actions workflows and the GitLab CI file in a working tree."""
     workflows = sorted(file for file in (top / ".github/workflows").glob("*") if file.suffix in {".yml", ".yaml"})
-    return [file for file in (*workflows, top / ".gitlab-ci.yml") if file.is_file()]
+    return [file for file in (*workflows, top / ".gitlab-ci.yml") if is_file(file)]
 
 
 @click.command(
@@ -239,7 +240,7 @@ def _read_referenced_file(top: Path, path: str) -> str | None:
     """
     with suppress(PistageError, OSError, ValueError, RuntimeError):
         file = (top / path).resolve()
-        if file.is_relative_to(top) and file.is_file():
+        if file.is_relative_to(top) and is_file(file):
             return _read_source(str(file))
     return None
 

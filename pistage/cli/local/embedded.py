@@ -24,6 +24,7 @@ from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core.plans.languages import DEFAULTS, SHELL
 from pistage.core.runtimes import RUNTIMES, WITH_IMAGES
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.value import Frozen, replace
 lazy from pistage.agent.service import AgentService
 lazy from pistage.master.secrets import cluster_key, needed_keys
@@ -135,7 +136,7 @@ def _cluster_key_file(home: LocalDataDir) -> Path | None:
 
     Returns None if the file is missing but stored secrets still depend on the old key.
     """
-    if not home.cluster_key_file.exists():
+    if not exists(home.cluster_key_file):
         databases = find_states(home.master_dir)  # every `state.db`, including those that are not current
         has_encrypted_secrets = any(needed_keys.needed_keys(database) for database in databases)
         if has_encrypted_secrets:

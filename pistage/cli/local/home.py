@@ -15,6 +15,7 @@ lazy import secrets
 from pistage.client.blocking import pause
 from pistage.config.local_mounts import close_paths
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.files import read_token_file
 from pistage.platforms import try_lock
 
@@ -54,7 +55,7 @@ class LocalDataDir:
 
     def is_used(self) -> bool:
         """Return whether a cluster has ever run in this directory."""
-        return self.master_dir.exists()
+        return exists(self.master_dir)
 
     def lock(self) -> AbstractContextManager[bool]:
         """Try to lock the data directory exclusively, which entitles this process to run the local cluster in it.
@@ -131,7 +132,7 @@ class LocalDataDir:
 
         The token file is readable only by the current user.
         """
-        if given is None and self.token_file.exists():
+        if given is None and exists(self.token_file):
             return read_token_file(self.token_file)
         token = given or secrets.token_urlsafe(32)
         scratch = self.token_file.with_suffix(".new")

@@ -19,6 +19,7 @@ from pistage.cli.local.python_dependencies import Read
 from pistage.cli.local.recipes import Recipe
 from pistage.core import limits
 from pistage.core.plans.tools import tools_line
+from pistage.file_status import is_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +171,7 @@ def _has_line(top: Path, name: str, pattern: str) -> bool:
 
 def _read(top: Path, name: str) -> str | None:
     with suppress(OSError):
-        if (top / name).is_file():
+        if is_file(top / name):
             with (top / name).open(encoding="utf-8-sig", errors="replace") as file:
                 return file.read(limits.MIB)
     return None

@@ -19,6 +19,7 @@ from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts, PullRequest, Si
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, Commit, check_file_limits, unreadable
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
+from pistage.file_status import is_file, is_symlink
 from pistage.files import decoded, read_bytes
 from pistage.git.program import GitError
 from pistage.git.user_git import run_git_in_tree
@@ -43,7 +44,7 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
     if sparse and named is None:
         hint = f"git sparse-checkout add {DIRECTORY}"
         raise PistageError(Code.NOT_FOUND, f"the sparse checkout leaves out {sparse[0]!r}", hint=hint)
-    if named is not None and (top / named).is_symlink():  # the masters also reject symbolic links
+    if named is not None and is_symlink(top / named):  # the masters also reject symbolic links
         raise PistageError(Code.INVALID, f"{named!r} is a symbolic link", hint="put the file itself there")
     if named:
         paths.add(named)
@@ -168,7 +169,7 @@ def _definitions(top: Path, paths: list[str]) -> Mapping[str, bytes]:
     sizes = {}
     for path in paths:
         file = top / path
-        if file.is_symlink() or file.is_file():
+        if is_symlink(file) or is_file(file):
             sizes[path] = file.lstat().st_size
     check_file_limits(sizes)
     return {path: _content_of(top / path) for path in sizes}
@@ -180,7 +181,7 @@ def _content_of(file: Path) -> bytes:
     The placeholder is not valid YAML, so only the pipelines that use the file fail.
     """
     try:
-        return unreadable(IS_A_LINK) if file.is_symlink() else read_bytes(file, bytes_max=limits.COMMIT_FILES_BYTES_MAX)
+        return unreadable(IS_A_LINK) if is_symlink(file) else read_bytes(file, bytes_max=limits.COMMIT_FILES_BYTES_MAX)
     except PistageError as error:
         return unreadable(error.message)
 

@@ -12,6 +12,7 @@ from typing import Final
 
 from pistage import platforms
 from pistage.errors import PistageError
+from pistage.file_status import exists
 from pistage.master.logs import run_index
 from pistage.master.logs.compacted_file import BLOCK_BYTES, CompactedFile
 from pistage.master.logs.run_index import StreamKey
@@ -83,7 +84,7 @@ def _expected_digest(run: RunWithOutput, key: StreamKey, *, has_gaps: bool) -> s
 
 def _is_archived(directory: Path, attempt_id: str) -> bool:
     """Return whether `directory` has no logs of an attempt, only the stub that points to them in the archive."""
-    is_here = (directory / attempt_id).exists() or run_index.compacted_path(directory, attempt_id).exists()
+    is_here = exists(directory / attempt_id) or exists(run_index.compacted_path(directory, attempt_id))
     return not is_here and run_index.open_compacted(directory, attempt_id) is not None
 
 

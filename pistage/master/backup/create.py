@@ -24,6 +24,7 @@ from pistage.client import Client
 from pistage.client.backup import BackupCalls, ProgressCallback, ignore_progress
 from pistage.core.machine import meta
 from pistage.errors import Code, PistageError
+from pistage.file_status import is_dir
 from pistage.master.backup import copies
 from pistage.master.backup.copies import STATE, UnreadableItem
 from pistage.master.backup.packs import PackWriter, read_block
@@ -214,7 +215,7 @@ class _Backup(Mutable, kw_only=False):
         """Add a run's logs to the packs, from the previous backup's plain files or the masters. Return their flaw."""
         if self.previous is not None and run.id in self.ended_earlier:
             saved_logs = self.previous / "logs" / run.id
-            if saved_logs.is_dir() and copies.verify_logs(saved_logs, run) == "":
+            if is_dir(saved_logs) and copies.verify_logs(saved_logs, run) == "":
                 self.packs.add_logs(run.id, saved_logs)
                 return ""
         flaw = await self._fetch_output(run)

@@ -23,6 +23,7 @@ from typing import BinaryIO, Final
 from pistage import platforms
 from pistage.client.backup import ProgressCallback
 from pistage.core import limits
+from pistage.file_status import exists, is_file
 from pistage.master.backup import copies
 from pistage.master.state.backup_catalog import BackupCatalog, PackMember
 from pistage.master.state.directories import sync_directory
@@ -83,12 +84,12 @@ class PackWriter:
         self._checkpoint_at = time.monotonic()
         catalog = path / PACKS / CATALOG
         catalog.parent.mkdir(exist_ok=True)
-        if previous is not None and not catalog.exists():
+        if previous is not None and not exists(catalog):
             if has_intact_catalog(previous):
                 fresh = catalog.with_suffix(".part")
                 copies.copy_file(previous / PACKS / CATALOG, fresh)
                 fresh.rename(catalog)
-            elif (previous / PACKS).exists():
+            elif exists(previous / PACKS):
                 log.warning("the catalog of %s is damaged, so all logs and artifacts are downloaded again", previous)
         self.catalog = BackupCatalog(catalog)
 
@@ -233,7 +234,7 @@ def _read_member(backup: Path, member: PackMember) -> Iterator[bytes]:
 
 
 def _tar_entries(directory: Path, prefix: Path) -> Iterator[bytes]:
-    for path in sorted(filter(Path.is_file, directory.rglob("*"))):
+    for path in sorted(filter(is_file, directory.rglob("*"))):
         size = path.stat().st_size
         yield _header(prefix / path.relative_to(directory), size)
         with path.open("rb") as file:

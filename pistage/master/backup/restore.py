@@ -29,6 +29,7 @@ from pistage.core import ids
 from pistage.core.machine import meta
 from pistage.core.machine.cluster import restores
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists, is_dir
 from pistage.master.backup import copies, packs
 from pistage.master.backup.copies import STATE, UnreadableItem
 from pistage.master.backup.create import newest_backup
@@ -61,10 +62,10 @@ def find_backup(path: Path) -> BackupSource:
 
     Raise PistageError `usage` if there is none.
     """
-    if not path.is_dir():
-        is_full = path.name == STATE and any((path.parent / name).is_dir() for name in ("logs", packs.PACKS))
+    if not is_dir(path):
+        is_full = path.name == STATE and any(is_dir(path.parent / name) for name in ("logs", packs.PACKS))
         return BackupSource(path, path.parent if is_full else None)
-    found = path if (path / STATE).exists() else newest_backup(path)
+    found = path if exists(path / STATE) else newest_backup(path)
     if found is None:
         raise PistageError(
             Code.USAGE,
@@ -223,7 +224,7 @@ class RestoredContents:
         flaw = copies.verify_logs(target, run)
         new_copy = target.with_suffix(".mending")
         shutil.rmtree(new_copy, ignore_errors=True)
-        may_be_incomplete = flaw or not run.is_over or not target.exists()
+        may_be_incomplete = flaw or not run.is_over or not exists(target)
         if may_be_incomplete and self._copy_saved_logs(run.id, member, new_copy):
             if _is_backup_better(new_copy, target, run, has_flaw=bool(flaw)):
                 _replace_directory(new_copy, target)
@@ -237,7 +238,7 @@ class RestoredContents:
         """Copy what is readable of a run's logs from the backup. Return False if the backup has none."""
         if self._backup is None:
             return False
-        if (saved := self._backup / "logs" / run_id).is_dir():
+        if is_dir(saved := self._backup / "logs" / run_id):
             copies.copy_readable(saved, into)
         elif member is not None:
             pack = packs.pack_path(self._backup, member.pack)
@@ -247,7 +248,7 @@ class RestoredContents:
             except (OSError, PistageError) as error:  # verification reports what is missing
                 if isinstance(error, OSError) and error.errno in copies.DISK_FULL:
                     raise
-        return into.exists()
+        return exists(into)
 
     def _search_archive(self, run_id: str) -> str | None:
         """Search the archive for a run's logs that were uploaded after the backup was taken, and return their place.
@@ -306,7 +307,7 @@ class RestoredContents:
         caches = backup_queries.cache_bundles(db)
         blocks = MasterPath.BLOCKS.within(self._data_dir)
         # A block's file is in a subdirectory that is named after the first two digits of its digest.
-        restores.forget_caches(db, [root for root in caches if not (blocks / root[:2] / root).exists()])
+        restores.forget_caches(db, [root for root in caches if not exists(blocks / root[:2] / root)])
 
     def _bring_bundle(self, bundle: str, journal: RestoreJournal) -> str:
         """Restore all available data blocks of one artifact.
@@ -328,7 +329,7 @@ class RestoredContents:
         if root is None:
             return "its index is missing"
         blocks = [copies.block_path(self._data_dir, digest) for digest in digests]
-        if all(map(Path.exists, blocks)) and _fingerprint(bundle, blocks) in journal:
+        if all(map(exists, blocks)) and _fingerprint(bundle, blocks) in journal:
             return ""
         lost = sum(self._bring_block(digest) is None for digest in digests)
         if lost:
@@ -396,7 +397,7 @@ def _has_packs(backup: Path) -> bool:
 
 def _is_backup_better(backup_copy: Path, local_copy: Path, run: RunWithOutput, *, has_flaw: bool) -> bool:
     """Return whether the backup's copy of a run's logs should replace the local copy."""
-    if not local_copy.exists():
+    if not exists(local_copy):
         return True
     backup_records, _ = run_index.extent(backup_copy / "index")
     local_records, _ = run_index.extent(local_copy / "index")
@@ -407,6 +408,6 @@ def _is_backup_better(backup_copy: Path, local_copy: Path, run: RunWithOutput, *
 
 def _replace_directory(new_copy: Path, target: Path) -> None:
     """Rename a directory to a run's log directory. An existing directory is moved aside, not deleted."""
-    if target.exists():
+    if exists(target):
         target.rename(target.with_name(f"{target.name}.{wire.new_id()}.aside"))
     new_copy.rename(target)

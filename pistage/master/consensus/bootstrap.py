@@ -28,6 +28,7 @@ from pistage.config.addresses import split_address
 from pistage.config.services import MasterConfig
 from pistage.core import ids
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.consensus.handshake import HELLO_PATH, fetch_hello, hello_of, key_mismatch_error
 from pistage.master.consensus.raft_log import Identity, RaftLog
 from pistage.master.state.checksums import damaged
@@ -117,7 +118,7 @@ def founder_of(
     url = advertised_url(settings)
     peers = tuple(sorted({*peer_urls(settings), url}))
     # `bootstrap_expect` is checked only before bootstrap, because `peers` may change later to add masters.
-    is_founded = MasterPath.RAFT_LOG.within(settings.data_dir).exists()
+    is_founded = exists(MasterPath.RAFT_LOG.within(settings.data_dir))
     if not is_founded and settings.bootstrap_expect not in (None, len(peers)):
         raise PistageError(
             Code.USAGE,
@@ -147,11 +148,11 @@ async def open_log(founder: Founder, on_waiting: Callable[[], None] = lambda: No
     """
     path = MasterPath.RAFT_LOG.within(founder.data_dir)
     id_path = MasterPath.FOUNDER_ID.within(founder.data_dir)
-    if not path.exists():
+    if not exists(path):
         # These files exist only alongside a Raft log. If one is there, the log was lost and this master is not new.
         states = (entry.within(founder.data_dir) for entry in (MasterPath.STATE, MasterPath.SNAPSHOTS))
         for leftover in (path.with_suffix(".mark"), *states):
-            if leftover.exists():
+            if exists(leftover):
                 raise damaged(path, f"it is missing, but {leftover} exists")
         _refuse_data_without_state(founder.data_dir)
         identity = await _found_group(founder, id_path, on_waiting)
@@ -204,7 +205,7 @@ def _candidate_id(path: Path) -> str:
 
     It is stored on disk, because the peers may form the cluster with it while this master restarts.
     """
-    if path.exists():
+    if exists(path):
         saved = path.read_text(encoding="ascii").strip()
         if ids.is_id(saved):
             return saved

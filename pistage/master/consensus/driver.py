@@ -20,6 +20,7 @@ from typing import assert_never
 from pistage import raft
 from pistage.background import running
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.consensus.applier import EntryApplier
 from pistage.master.consensus.interfaces import Observer, PeerTransport
 from pistage.master.consensus.kept_log import KeptLog
@@ -138,7 +139,7 @@ class Driver:
 
     def _open_state(self) -> StateDatabase:
         path = state_path(self._data_dir, self._log.generation)
-        if self._log.last_index > 0 and not path.exists():
+        if self._log.last_index > 0 and not exists(path):
             raise PistageError(Code.STORAGE, f"{path} is gone", hint=REPLACE_HINT)
         path.parent.mkdir(parents=True, exist_ok=True)
         return StateDatabase(path, membership=self._log.base.config.encode().decode())

@@ -21,6 +21,7 @@ from pistage import raft
 from pistage.background import wait_at_most
 from pistage.core.commands import FoundCluster, RaiseVersion, RegisterMaster, versions
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.consensus.handshake import (
     UNREACHABLE,
     duplicate_id_error,
@@ -183,7 +184,7 @@ class Members:
 
     def _previous_url(self, ours: PeerHello) -> str:
         """Return the URL that this master's node id had before this start, or "" if it is unknown."""
-        if self._duplicate_path.exists():
+        if exists(self._duplicate_path):
             # `watch_for_duplicate` stopped this master last time. This master had already registered its new URL by
             # then, so only the file still has the previous URL.
             return self._duplicate_path.read_text(encoding="utf-8")

@@ -15,6 +15,7 @@ from pathlib import Path
 from pistage import platforms, raft
 from pistage.background import finish_even_if_cancelled, run_in_thread
 from pistage.core import limits
+from pistage.file_status import exists
 from pistage.master.consensus.kept_log import is_last_batch
 from pistage.master.state import page_copy, snapshots
 from pistage.master.state.database import StateDatabase
@@ -33,7 +34,7 @@ class NextState:
 
     @property
     def is_started(self) -> bool:
-        return self.path.with_name(_MARKER).exists()
+        return exists(self.path.with_name(_MARKER))
 
     async def open(self, write: Callable[[Path], Awaitable[None]], progress: ProgressLog) -> StateDatabase:
         """Open the state database, and create its file first if no earlier call has done so.
@@ -44,7 +45,7 @@ class NextState:
         if not self.is_started:
             await self.discard()
             await run_in_thread(self._start)
-        if not self.path.exists():
+        if not exists(self.path):
             partial = self.path.with_suffix(".part")
             await write(partial)
             await run_in_thread(self._complete, partial)

@@ -28,6 +28,7 @@ from pathlib import Path
 
 from pistage import raft
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.state.checksums import (
     ChecksummedConnection,
     PageChecksums,
@@ -157,7 +158,7 @@ class RaftLog:
         self._writes = writes
         self.entries = self._verified(db)
         self.last_index = self.entries[-1].index if self.entries else self.base.index
-        if not self._mark_path.exists():
+        if not exists(self._mark_path):
             return
         known = _number_in(self._mark_path)
         if self._writes < known:

@@ -26,6 +26,7 @@ from typing import Any
 from pistage import raft
 from pistage.background import run_in_thread
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.consensus.applier import EntryApplier
 from pistage.master.consensus.interfaces import NodeOwner, Observer, PeerTransport
 from pistage.master.consensus.log_retention import RaftLogRetention
@@ -121,7 +122,7 @@ class StateUpkeep:
         """Download a snapshot, or resume an earlier download, and bring it up to date. Return None after a failure."""
         log.info("fetching a snapshot at index=%d or later from master=%s", wanted.index, wanted.source)
         progress = self.fetch_progress = ProgressLog("catching up from a snapshot")
-        is_resumed = self._next_state.path.exists()
+        is_resumed = exists(self._next_state.path)
         try:
             state = await self._next_state.open(
                 lambda path: self._transport.fetch_snapshot(wanted.source, wanted.index, path, progress), progress

@@ -20,6 +20,7 @@ from typing import BinaryIO, Final
 
 from pistage import platforms
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.state.directories import disk_full, sync_directory
 from pistage.wire.block_compression import plain_block
 
@@ -160,7 +161,7 @@ class BlockFiles:
 
     def present(self, digests: Collection[bytes]) -> list[bytes]:
         """Return the digests of the blocks that are on this disk, without changing their timestamps."""
-        return [digest for digest in digests if self._path(digest).exists()]
+        return [digest for digest in digests if exists(self._path(digest))]
 
     def remove(self, digests: Collection[bytes], before_s: float) -> tuple[int, dict[bytes, float]]:
         """Delete those of the blocks that no upload has needed since the Unix time `before_s`.

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from pistage.errors import PistageError
+from pistage.file_status import exists, is_dir
 from pistage.master.logs.archive import archive_at
 
 
@@ -16,7 +17,7 @@ def compacted_files_in(directory: Path) -> list[Path]:
 
 def files_to_upload(directory: Path) -> list[Path]:
     """Return the compacted files and the index of a run, or an empty list unless all its attempts are compacted."""
-    if any(path.is_dir() for path in _files_in(directory)):  # an attempt that is not compacted has a directory
+    if any(is_dir(path) for path in _files_in(directory)):  # an attempt that is not compacted has a directory
         return []
     attempts = compacted_files_in(directory)
     return [*attempts, directory / "index"] if attempts else []
@@ -37,7 +38,7 @@ def upload_files(url: str, prefix: str, paths: Sequence[Path]) -> bool:
             archive.delete_below(prefix)  # this upload's own directory, which has no readers
         # The archive reports a file that vanishes during its upload as a PistageError too. So the error counts as a
         # failure of the archive only if all files still exist. Otherwise, a later pass tries again.
-        if isinstance(error, PistageError) and all(path.exists() for path in paths):
+        if isinstance(error, PistageError) and all(exists(path) for path in paths):
             raise
         return False
     return True

@@ -31,6 +31,7 @@ from typing import BinaryIO, Final, NamedTuple
 from pistage import platforms
 from pistage.core import limits
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.logs.archive import archive_at
 from pistage.master.state.directories import sync_directory
 from pistage.value import Frozen
@@ -405,7 +406,7 @@ def expand_compacted(path: Path, directory: Path) -> None:
     except BaseException:
         shutil.rmtree(fresh, ignore_errors=True)
         raise
-    if directory.exists():  # plain files left by a crash during compaction; the compacted file is complete
+    if exists(directory):  # plain files left by a crash during compaction; the compacted file is complete
         shutil.rmtree(directory)
     fresh.rename(directory)
     sync_directory(directory.parent)

@@ -40,6 +40,7 @@ from pistage.core import ids
 from pistage.core.changes import AttemptEnded
 from pistage.core.machine import Outcome
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.logs import compacted_file, run_index
 from pistage.master.logs.compacted_file import StepStream, StreamFile
 from pistage.master.logs.ended_attempts import FinishedAttemptLogs, ended_attempts_in
@@ -311,7 +312,7 @@ class _Compressor:
             attempt_id: run_id for attempt_id, run_id in self._damaged_runs.items() if attempt_id in self.damaged
         }
         for attempt_id, run_id in list(self._damaged_runs.items()):
-            if not (self._directory / run_id / attempt_id).exists():
+            if not exists(self._directory / run_id / attempt_id):
                 del self.damaged[attempt_id]
 
     def close(self) -> None:
@@ -319,7 +320,7 @@ class _Compressor:
 
     async def _compact_run(self, run_id: str, attempts: Sequence[FinishedAttemptLogs]) -> dict[str, CompactionOutcome]:
         directory = self._directory / run_id
-        if not directory.exists():
+        if not exists(directory):
             return {}
         # Record each file's size and modification time before reading the stream lengths. Any later write is then
         # detected before the compacted file replaces these files.
@@ -328,7 +329,7 @@ class _Compressor:
         to_compress: list[FinishedAttemptLogs] = []
         for attempt in attempts:
             plain_stamps = stamps[attempt.id]  # empty if the attempt has no plain files
-            if plain_stamps and run_index.compacted_path(directory, attempt.id).exists():
+            if plain_stamps and exists(run_index.compacted_path(directory, attempt.id)):
                 # A crash left these plain files next to the compacted file. Passing no new file only deletes them.
                 is_done = await self._store.seal(run_id, attempt.id, None, plain_stamps)
                 outcomes[attempt.id] = CompactionOutcome.SEALED if is_done else CompactionOutcome.LATER

@@ -23,6 +23,7 @@ from typing import Final
 
 from pistage.core import ids
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.logs.compacted_file import UNSEALING, CompactedFile, OpenFiles
 from pistage.platforms import read_at
 from pistage.value import Frozen
@@ -295,7 +296,7 @@ def stub_path(directory: Path, attempt_id: str) -> Path:
 
 def is_compacted(directory: Path, attempt_id: str) -> bool:
     """Return whether the attempt's logs are compacted, either locally or in the archive."""
-    return compacted_path(directory, attempt_id).exists() or stub_path(directory, attempt_id).exists()
+    return exists(compacted_path(directory, attempt_id)) or exists(stub_path(directory, attempt_id))
 
 
 def open_compacted(directory: Path, attempt_id: str) -> CompactedFile | None:
@@ -444,7 +445,7 @@ def _read_stub(directory: Path, attempt_id: str) -> bytes:
 
     Return b"" if the logs themselves are on this master, or there is no such file.
     """
-    if (directory / attempt_id).exists() or compacted_path(directory, attempt_id).exists():
+    if exists(directory / attempt_id) or exists(compacted_path(directory, attempt_id)):
         return b""
     try:
         return stub_path(directory, attempt_id).read_bytes()

@@ -26,6 +26,7 @@ from typing import Final
 
 from pistage import platforms
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.logs import run_index
 from pistage.master.logs.compacted_file import CompactedFile, expand_compacted
 from pistage.master.logs.index_blocks import BLOCK_RECORDS, IndexBlock, each_checked
@@ -212,7 +213,7 @@ def recover_run(directory: Path) -> OpenRun:
     index = directory / "index"
     run = OpenRun(directory)
     blocks = _load_index(run)
-    if index.exists() and index.stat().st_size != run.count * RECORD_BYTES:
+    if exists(index) and index.stat().st_size != run.count * RECORD_BYTES:
         os.truncate(index, run.count * RECORD_BYTES)
     for path in directory.glob("*.unsealing"):  # left by a crash; the compacted file is still intact
         shutil.rmtree(path)
@@ -336,11 +337,11 @@ def expand_for_writing(directory: Path, attempt_id: str) -> bool:
     path = run_index.compacted_path(directory, attempt_id)
     problem = ""
     try:
-        if path.exists():
+        if exists(path):
             expand_compacted(path, directory / attempt_id)
         else:
             path = run_index.stub_path(directory, attempt_id)
-            if path.exists():
+            if exists(path):
                 problem = "it is in the archive"
     except PistageError as damage:
         problem = str(damage)
@@ -389,7 +390,7 @@ def _stamp_of(status: os.stat_result) -> tuple[int, int, int]:
 
 
 def _rewrite_blocks(path: Path, expected: bytes) -> None:
-    stored = path.read_bytes() if path.exists() else b""
+    stored = path.read_bytes() if exists(path) else b""
     if stored != expected:
         fresh = path.with_name("blocks.new")
         fresh.write_bytes(expected)

@@ -24,6 +24,7 @@ from typing import Any
 from pistage.background import fail_future
 from pistage.core import ids
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.logs import run_index
 from pistage.master.logs.inventory import extents_in
 from pistage.master.logs.run_index import StreamKey
@@ -305,7 +306,7 @@ class OutputStore:
         """Return those of the runs that have logs on this master, or whose deletion was interrupted."""
 
         def is_present(run_id: str) -> bool:
-            return (self.directory / run_id).exists() or (self.directory / (run_id + _REMOVED)).exists()
+            return exists(self.directory / run_id) or exists(self.directory / (run_id + _REMOVED))
 
         return await asyncio.to_thread(lambda: list(filter(is_present, run_ids)))
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from pistage import platforms
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.logs import run_index
 from pistage.master.logs.compacted_file import expand_compacted
 from pistage.master.state.directories import sync_directory
@@ -67,7 +68,7 @@ def _decompress_if_compacted(run_directory: Path, attempt_id: str) -> None:
     This is needed in the rare case that a disconnected agent delivers more logs after they were compressed.
     """
     path = run_index.compacted_path(run_directory, attempt_id)
-    if path.exists():
+    if exists(path):
         expand_compacted(path, run_directory / attempt_id)
     elif run_index.is_compacted(run_directory, attempt_id):  # without the compacted file, only a stub is left
         raise PistageError(

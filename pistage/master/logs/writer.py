@@ -29,6 +29,7 @@ from pistage import platforms
 from pistage.core import ids, limits
 from pistage.core.plans.service_steps import is_service_step
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.logs import run_index
 from pistage.master.logs.promised_term import promised_term, write_promise
 from pistage.master.logs.run_index import RECORD_BYTES, FrameRecord, StreamKey, stream_path
@@ -218,7 +219,7 @@ class OutputWriter:
         self.promise(term)
         valid_ids = (run_id for run_id in run_ids if ids.is_id(run_id))
         return tuple(
-            self._open(run_id).extent if (self._directory / run_id).exists() else Extent(run_id, count=0, term=0)
+            self._open(run_id).extent if exists(self._directory / run_id) else Extent(run_id, count=0, term=0)
             for run_id in valid_ids
         )
 
@@ -367,7 +368,7 @@ class OutputWriter:
         case readers use the log file.
         """
         directory = self._directory / run_id
-        if (directory / attempt_id).exists() or not run_index.compacted_path(directory, attempt_id).exists():
+        if exists(directory / attempt_id) or not exists(run_index.compacted_path(directory, attempt_id)):
             return False
         try:
             put_stub(directory, attempt_id, stub)
@@ -445,7 +446,7 @@ class OutputWriter:
         while len(self._runs) >= _RUNS_OPEN:
             self.close_run(next(iter(self._runs)))
         directory = self._directory / run_id
-        if not directory.exists():
+        if not exists(directory):
             directory.mkdir()
             sync_directory(self._directory)
         try:

@@ -17,6 +17,7 @@ from pistage.background import run_in_thread, running
 from pistage.core import limits
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, check_file_limits, unreadable
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.git.program import GitError, run_git
 from pistage.master.repositories.mirror_space import MirrorSpace
 from pistage.value import Frozen
@@ -66,7 +67,7 @@ class MasterMirror:
         Raises PistageError `too_large` if the repository exceeds the size limit, or `storage` if the disk is full.
         """
         evictions_before = await self._make_room()
-        existed_before = self._directory.exists()
+        existed_before = exists(self._directory)
         try:
             await self._fetch(git_ref)
         except PistageError as refusal:
@@ -257,7 +258,7 @@ class MasterMirror:
             await self._git("gc", "--auto", "--quiet", timeout_s=FETCH_S)
 
     async def _require_complete_history(self, commit: str) -> None:
-        if (self._directory / "shallow").exists():
+        if exists(self._directory / "shallow"):
             raise PistageError(Code.UNAVAILABLE, "the mirror is shallow")
         # Fails on a missing commit, such as after fetching from a shallow server.
         await self._git("rev-list", "--quiet", commit, "--")
@@ -268,7 +269,7 @@ class MasterMirror:
 
     async def _fetch(self, git_ref: str) -> None:
         try:
-            if not self._directory.exists():
+            if not exists(self._directory):
                 self._directory.mkdir(parents=True, mode=0o700)
                 await self._git("init", "--quiet", "--bare", "--template=")
             os.utime(self._directory)  # marks it as used, for `remove_mirrors`

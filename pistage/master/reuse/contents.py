@@ -22,6 +22,7 @@ from pistage.core.paths.filters import expression_of_list, reached_submodules
 from pistage.core.plans.git import GitFacts
 from pistage.core.reuse.files import CommitFiles, digest_of_file, shapes_checkout
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.git import working_files as tree
 from pistage.git.program import COMMAND_S
 from pistage.git.user_git import run_git_in_tree
@@ -155,7 +156,7 @@ class ContentDigests:
                 found |= await asyncio.to_thread(_digests_of, top, prefix, files, patterns)
                 if has_submodules:
                     submodules = [prefix + one.path for one in files if one.mode == tree.SUBMODULE]
-                    cloned = [path for path in submodules if Path(top, path, ".git").exists()]  # noqa: ASYNC240 - rare
+                    cloned = [path for path in submodules if exists(Path(top, path, ".git"))]
                     prefixes += [f"{path}/" for path in cloned]
         except OSError as error:
             raise PistageError(Code.UNAVAILABLE, f"a file cannot be read: {error.strerror}") from None

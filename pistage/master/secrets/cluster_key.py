@@ -20,6 +20,7 @@ from typing import Final
 from pistage import platforms
 from pistage.core.values.text import NoTextError, decode_text, strip_invisible
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 
 _KEY_BYTES: Final = 32
 _LINES_MAX: Final = 2
@@ -77,7 +78,7 @@ def make_key_file(path: Path) -> ClusterKey:
 
     Raises PistageError `conflict` if the file exists.
     """
-    if path.exists():
+    if exists(path):
         raise PistageError(
             Code.CONFLICT,
             f"{path} exists, and may be the only key that decrypts a cluster's secrets",
@@ -138,7 +139,7 @@ def _write(path: Path, lines: list[str]) -> None:
                 file.write("".join(f"{line}\n" for line in lines))
                 file.flush()
                 platforms.sync_file(file.fileno())
-            if path.exists():
+            if exists(path):
                 _copy_owner(path, scratch)
             scratch.replace(path)
         finally:

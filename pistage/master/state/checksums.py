@@ -29,6 +29,7 @@ from tempfile import TemporaryFile
 
 from pistage import platforms
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.state.directories import sync_directory
 from pistage.master.state.progress import ProgressLog
 from pistage.master.state.wal_pages import WalPages, scan_committed_frames, scan_frame_headers
@@ -118,7 +119,7 @@ class PageChecksums:
 
         Call this before the database is opened. Raise DamagedError if a page is corrupt.
         """
-        if not self._sums_path.exists():
+        if not exists(self._sums_path):
             return 0
         mark = self._read()
         wal = scan_committed_frames(self._wal_path)

@@ -30,6 +30,7 @@ from pistage.core import limits, machine
 from pistage.core.commands import AuditEntry, Command, TurnBack
 from pistage.core.machine import Outcome, Subject
 from pistage.errors import PistageError
+from pistage.file_status import exists
 from pistage.master.state import unpacked_runs
 from pistage.master.state.checksums import PageChecksums, damaged, is_disk_full, open_error, open_read_only
 from pistage.master.state.digests import next_digest
@@ -99,7 +100,7 @@ class StateDatabase:
         self._is_stopping = threading.Event()
         self._checksums = PageChecksums(path)
         damage_marker = _damage_marker_path(path)
-        if damage_marker.exists():
+        if exists(damage_marker):
             raise damaged(path, damage_marker.read_text(encoding="utf-8").strip())
         try:
             self._verify_files()
@@ -129,7 +130,7 @@ class StateDatabase:
 
         Raise DamagedError if the file is missing, instead of creating it.
         """
-        if not path.exists():
+        if not exists(path):
             raise damaged(path, "it was fetched from another master, but the file is missing")
         return cls(path)
 

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from pistage.file_status import exists
 from pistage.master.state.layout import MasterPath
 
 _TRUSTED_S: Final = 24 * 3600  # files may have been damaged since an older attempt
@@ -18,7 +19,7 @@ class RestoreJournal:
 
     def __init__(self, data_dir: Path) -> None:
         path = MasterPath.RESTORE_JOURNAL.within(data_dir) / "journal.db"
-        if path.exists() and path.stat().st_mtime < time.time() - _TRUSTED_S:
+        if exists(path) and path.stat().st_mtime < time.time() - _TRUSTED_S:
             shutil.rmtree(path.parent)
         path.parent.mkdir(parents=True, exist_ok=True)
         self._db = sqlite3.connect(path)

@@ -18,6 +18,7 @@ from pistage.background import run_in_thread, wait_at_most
 from pistage.core import ids, limits
 from pistage.core.shares import share_of
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
+from pistage.file_status import exists
 from pistage.master.state.directories import sync_directory
 from pistage.wire.deliveries import AcceptedDelivery, pack_accepted, unpack_accepted
 
@@ -125,7 +126,7 @@ class WebhookInbox:
             self._is_empty.set()
 
     def _write(self, name: str, raw: bytes) -> None:
-        is_new = not self._directory.exists()
+        is_new = not exists(self._directory)
         self._directory.mkdir(exist_ok=True)
         fresh = self._directory / f"{name}.new"
         fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from pistage.agent.runtimes.common.disk_caches import CachedItem
 from pistage.core import limits
+from pistage.file_status import exists
 
 _READY = ".ready"
 
@@ -38,7 +39,7 @@ class Packages:
         self._holders.setdefault(key, set()).add(holder)
         async with self._locks.setdefault(key, asyncio.Lock()):
             mark = self._mark(key)
-            if mark.exists() and await is_there():
+            if exists(mark) and await is_there():
                 mark.touch()
                 return
             mark.unlink(missing_ok=True)

@@ -20,6 +20,7 @@ from pistage.agent.runtimes.common import mounts
 from pistage.agent.runtimes.common.binds import allowed_bind, open_bind, refuse_engine_socket
 from pistage.agent.runtimes.common.contract import refused
 from pistage.core import ids
+from pistage.file_status import is_dir
 from pistage.value import Frozen
 
 _BIND_THE_ROOT = "bind the directory of bind_paths itself instead"
@@ -150,7 +151,7 @@ class BindPolicy:
         `pin` creates those mounts, and the container engine receives them in place of the original host paths. Call
         this method once the attempt's containers have mounted the paths themselves, or are gone.
         """
-        if (self._pins / attempt_id).is_dir():
+        if is_dir(self._pins / attempt_id):
             with contextlib.suppress(OSError):  # the engine is gone; the next sweep removes them
                 mounts.call_in_engine_namespace(self._engine_socket, lambda: self._remove_pins(self._pins / attempt_id))
 
@@ -159,7 +160,7 @@ class BindPolicy:
             mounts.release(target)
             # Remove only empty targets: if one is still mounted, its contents must not be touched.
             with contextlib.suppress(OSError):
-                if target.is_dir():
+                if is_dir(target):
                     target.rmdir()
                 else:
                     _remove_empty(target)
@@ -171,7 +172,7 @@ class BindPolicy:
 
         `attempts` contains the ids of the attempts that still exist.
         """
-        if self._pins.is_dir():
+        if is_dir(self._pins):
             for directory in list(self._pins.iterdir()):
                 if ids.is_id(directory.name) and directory.name not in attempts:
                     self.unpin(directory.name)

@@ -23,6 +23,7 @@ from pistage.agent.runtimes.docker.pulled_images import has_containerd_store
 from pistage.client.proxies import proxy_for
 from pistage.config.addresses import is_loopback
 from pistage.core.plans.registries import DOCKER_HUB
+from pistage.file_status import exists
 from pistage.value import Frozen
 
 _CERTS_D: Final = Path("/etc/docker/certs.d")
@@ -83,7 +84,7 @@ class RegistryRoutes(Frozen):
         of_user = Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))  # noqa: PTH111 - `Path.home` raises for a user without an account
         directory = of_user / "docker/certs.d" if self._is_rootless() else _CERTS_D
         try:
-            return any((host / "hosts.toml").exists() for host in directory.iterdir())
+            return any(exists(host / "hosts.toml") for host in directory.iterdir())
         except FileNotFoundError:
             return False
         except OSError:

@@ -22,6 +22,7 @@ from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import retry_during_shortage
+from pistage.file_status import is_dir, is_file, is_symlink
 from pistage.wire import new_id
 
 _TARGET: Final = "/pistage-shared"
@@ -110,7 +111,7 @@ def _sample_of(source: Path) -> Iterator[Path]:
     In a directory, choose the oldest file, which is least likely to change. Without files, choose the oldest
     subdirectory. Without those too, create a temporary file.
     """
-    if not source.is_dir():
+    if not is_dir(source):
         yield source
     elif oldest := min(_candidates_in(source), default=None):
         _, _, path = oldest
@@ -124,5 +125,5 @@ def _candidates_in(directory: Path) -> Iterator[tuple[bool, float, Path]]:
     """Yield (is a directory, modification time, path), so that files sort before directories, and older ones first."""
     for entry in directory.iterdir():
         with suppress(FileNotFoundError):
-            if not entry.is_symlink() and (entry.is_file() or entry.is_dir()):
-                yield entry.is_dir(), entry.stat().st_mtime, entry
+            if not is_symlink(entry) and (is_file(entry) or is_dir(entry)):
+                yield is_dir(entry), entry.stat().st_mtime, entry

@@ -22,6 +22,7 @@ from pistage.agent.runtimes.supervisor.requests import program_orders
 from pistage.config.services import AgentConfig, Interpreter
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, Program
+from pistage.file_status import is_file
 from pistage.wire.bundles import BundleEntry
 
 _INDEX_BYTES_MAX: Final = limits.GIB  # the package directory is copied into each pod that needs it
@@ -96,4 +97,4 @@ class PodScripts:
 
 
 def _sizes_in(directory: Path) -> dict[Path, int]:
-    return {file: file.stat().st_size for file in sorted(directory.iterdir()) if file.is_file()}
+    return {file: file.stat().st_size for file in sorted(directory.iterdir()) if is_file(file)}

@@ -8,6 +8,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from pistage.agent.runtimes.common.cgroups import has_killed_for_memory
+from pistage.file_status import exists
 from pistage.value import Frozen
 
 LIMITS_REQUIREMENTS: Final = (
@@ -48,7 +49,7 @@ class ContainerCgroups(Frozen):
         effect: that container's processes are moved to a child cgroup.
         """
         top = root / _TOP
-        is_unified = (top / "cgroup.controllers").exists()
+        is_unified = exists(top / "cgroup.controllers")
         if is_unified:
             _vacate(top)
         above: PurePosixPath | None = PurePosixPath("/")
@@ -56,7 +57,7 @@ class ContainerCgroups(Frozen):
             above = _delegated(root) if is_unified else None
         if above is None:
             return None
-        limits_swap = is_unified or (top / "memory/memory.memsw.limit_in_bytes").exists()
+        limits_swap = is_unified or exists(top / "memory/memory.memsw.limit_in_bytes")
         can_limit = not is_unified or _can_divide(top / above.relative_to("/"))
         return cls(top=top, parent=above / _OURS, is_unified=is_unified, limits_swap=limits_swap, can_limit=can_limit)
 
@@ -117,7 +118,7 @@ def _blocking_processes(group: Path) -> list[str]:
     In cgroup v2, a cgroup that contains processes cannot enable controllers. The machine's root cgroup is exempt, and
     is recognized by having no `cgroup.type` file.
     """
-    return _text_in(group / "cgroup.procs").split() if (group / "cgroup.type").exists() else []
+    return _text_in(group / "cgroup.procs").split() if exists(group / "cgroup.type") else []
 
 
 def _vacate(top: Path) -> None:

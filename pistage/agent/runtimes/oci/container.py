@@ -34,6 +34,7 @@ from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.users import is_root
+from pistage.file_status import exists
 from pistage.value import replace
 
 #: The networks that a container joins, as pairs of a network name and the container's aliases in it.
@@ -74,7 +75,7 @@ class OciContainer(OciSupervisor):
         If `networks` is None, the container has no network at all. With `network_of`, it shares that container's
         network namespace and host name. Only a private engine may be privileged.
         """
-        if self.bundle.exists():
+        if exists(self.bundle):
             await self.remove()
         await self._seed_volumes(image, wish.mounts)
         network_owner = (network_of or self).id

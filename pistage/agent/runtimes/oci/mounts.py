@@ -20,6 +20,7 @@ from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_er
 from pistage.agent.runtimes.oci.specification import DirectoryMount
 from pistage.config.local_mounts import opened_paths
 from pistage.core.plans.plan import Context, Mount, Service
+from pistage.file_status import is_dir
 from pistage.wire import Assign
 
 #: The name of the workspace in an attempt's directory, which also holds the container bundles.
@@ -60,7 +61,7 @@ def bundles_in(attempt: Path) -> list[Path]:
 def check_volumes(machine: OciMachine, assign: Assign) -> None:
     """Raise `MissingVolumeError` if a volume of earlier tasks is gone."""
     for volume in assign.used_volumes or ():
-        if not (machine.volumes / volume_names(assign)[volume]).is_dir():
+        if not is_dir(machine.volumes / volume_names(assign)[volume]):
             raise MissingVolumeError(volume)
 
 

@@ -24,6 +24,7 @@ from pistage.agent.runtimes.oci.tools import ToolError, find_tool, output_summar
 from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.background import run_in_thread
 from pistage.core.plans.plan import FailureClass
+from pistage.file_status import exists
 from pistage.value import Frozen, field
 
 _LISTENER: Final = 3  # file descriptor of the listening socket, as in keep.c
@@ -85,7 +86,7 @@ class Runc(Frozen):
 
     def knows(self, name: str) -> bool:
         """Return whether runc has state for a container, whose processes or cgroups may then still exist."""
-        return (self.state / name).exists()
+        return exists(self.state / name)
 
     async def delete(self, name: str, *, is_running: bool = False) -> None:
         """Kill a container and remove its cgroups and state. Raise `ToolError` on failure.
@@ -98,7 +99,7 @@ class Runc(Frozen):
         knows that the container `is_running`, which is an error.
         """
         state = self.state / name
-        maker = next((program for file, program in _MAKERS.items() if (state / file).exists()), None)
+        maker = next((program for file, program in _MAKERS.items() if exists(state / file)), None)
         is_own = maker in {None, Path(self.path).name}
         path = find_tool(self.path if is_own else str(maker))
         if path:

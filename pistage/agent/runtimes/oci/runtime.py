@@ -46,6 +46,7 @@ from pistage.config.services import AgentConfig
 from pistage.core.model import Trait
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.value import replace
 from pistage.wire import Assign, new_id
 from pistage.wire.clock import boot_id
@@ -132,7 +133,7 @@ class OciRuntime:
         try:
             await self._open(background)
         except PistageError as error:
-            is_due_to_full_disk = error.code is Code.USAGE and self._root.exists() and is_full(self._root)
+            is_due_to_full_disk = error.code is Code.USAGE and exists(self._root) and is_full(self._root)
             if not is_due_to_full_disk:
                 raise
             hint = "free space there, or choose another data directory"

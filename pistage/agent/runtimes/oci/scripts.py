@@ -19,6 +19,7 @@ from pistage.agent.runtimes.oci.mounts import bundles_in
 from pistage.agent.runtimes.oci.specification import DirectoryMount, OciContainerOptions
 from pistage.agent.runtimes.supervisor.command import SupervisedCommand
 from pistage.core.plans.plan import Program
+from pistage.file_status import is_dir
 
 
 class OciPackages:
@@ -50,7 +51,7 @@ class OciPackages:
         directory = self._machine.packages / key
 
         async def is_there() -> bool:
-            return directory.is_dir()
+            return is_dir(directory)
 
         async def make() -> None:
             installer = container(f"install-{key}")

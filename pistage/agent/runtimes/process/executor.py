@@ -42,6 +42,7 @@ from pistage.config.services import AgentConfig
 from pistage.core import ids
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Compat, Context, FailureClass, Step
+from pistage.file_status import exists, is_symlink
 from pistage.value import Frozen
 from pistage.wire import Assign
 
@@ -282,7 +283,7 @@ class ProcessExecutor(ABC):
         assert context.id.isalnum(), "contexts are named by the planner"
         directory = self._root / context.id
         self._make_directories(directory)
-        if self.provisions.ca_bundle and not self._ca_bundle.exists():
+        if self.provisions.ca_bundle and not exists(self._ca_bundle):
             self._ca_bundle.write_bytes(self.provisions.ca_bundle)
         command = output_files.with_summary(command, self.summaries_path(directory))
         if self._assign.task.outputs:
@@ -309,7 +310,7 @@ class ProcessExecutor(ABC):
     def _make_workspace(self, path: Path) -> None:
         if not self._assign.task.shares_workspace:
             path.mkdir(exist_ok=True)
-        elif not path.is_symlink():
+        elif not is_symlink(path):
             shared = self._root / "workspace"
             shared.mkdir(exist_ok=True)
             path.symlink_to(shared)
@@ -394,12 +395,12 @@ class ProcessExecutor(ABC):
         contexts = [self._root / context.id for context in self._assign.task.contexts]
         try:
             for directory in contexts:
-                if directory.exists():
+                if exists(directory):
                     for path in (directory / "workspace", directory / "tmp", directory / SUMMARIES, directory):
                         path.rmdir()
             self._root.rmdir()
         except FileNotFoundError:
-            return not self._root.exists()
+            return not exists(self._root)
         except OSError:
             return False
         return True

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from pistage.agent.shell_programs import load_shell_program, with_shell_variables
+from pistage.file_status import is_symlink
 from pistage.value import Frozen
 
 #: The host paths that a sandbox sees read-only. From /etc it gets only what programs need to start and to verify
@@ -54,7 +55,7 @@ def bubblewrapped(room: SandboxMounts, words: Sequence[str]) -> list[str]:
     argv = ["bwrap", "--unshare-all", "--die-with-parent", "--new-session", "--cap-drop", "ALL"]
     argv += ["--hostname", "pistage"]
     for path in SYSTEM:
-        if Path(path).is_symlink():
+        if is_symlink(Path(path)):
             argv += ["--symlink", str(Path(path).readlink()), path]
         else:
             argv += ["--ro-bind-try", path, path]

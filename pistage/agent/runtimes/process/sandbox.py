@@ -40,6 +40,7 @@ from pistage.core import ids
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, Step
 from pistage.errors import Code, PistageError
+from pistage.file_status import is_dir
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -80,7 +81,7 @@ class SandboxRuntime(ProcessRuntime):
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
         await super().sweep(cluster_id, attempts, runs)
         volumes = self._root / _VOLUMES
-        if not volumes.is_dir():
+        if not is_dir(volumes):
             return
         for directory in list(volumes.iterdir()):
             if directory.name not in runs:
@@ -108,7 +109,7 @@ class SandboxExecutor(ProcessExecutor):
         await super().prepare()
         for number, volume in self._assign.numbered_volumes:
             was_used = volume.name in (self._assign.used_volumes or ())
-            if was_used and not (self._volumes / str(number)).is_dir():
+            if was_used and not is_dir(self._volumes / str(number)):
                 raise MissingVolumeError(volume.name)
 
     async def start_installer(

@@ -18,6 +18,7 @@ from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.config.services import AgentConfig, Interpreter
 from pistage.core.plans.plan import FailureClass, Program
+from pistage.file_status import exists, is_dir
 from pistage.value import replace
 from pistage.wire import new_id
 
@@ -99,7 +100,7 @@ class ProcessPrograms:
         files = self._root / key
 
         async def is_there() -> bool:
-            return files.is_dir()
+            return is_dir(files)
 
         async def make() -> None:
             await self._install(program, words, source, files, start)
@@ -116,7 +117,7 @@ class ProcessPrograms:
         argv = programs.install_argv(program, words, source, packages=path_for_command, index=index)
         volumes = [(files, programs.PACKAGES, False)]  # host path, path in the sandbox, and whether it is read-only
         if source.packages is not None:
-            if not source.packages.is_dir():
+            if not is_dir(source.packages):
                 raise programs.unreadable(source.packages, NotADirectoryError(errno.ENOTDIR, "it is not a directory"))
             volumes.append((source.packages.absolute(), programs.INDEX, True))
         scratch = self._make_scratch(files)
@@ -145,7 +146,7 @@ class ProcessPrograms:
     async def _removed(self, key: str) -> bool:
         """Delete the installed packages with this key, and return True."""
         files = self._root / key
-        if files.exists():
+        if exists(files):
             # Rename first: the caller may be cancelled during the removal, and another caller may reinstall the set.
             aside = files.rename(self._root / f"removing-{new_id()}")
             await asyncio.to_thread(remove_tree, aside)

@@ -12,6 +12,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.core.plans.plan import FailureClass
+from pistage.file_status import is_dir, is_symlink
 
 _IN_MEMORY: Final = ("/dev/shm", os.environ.get("XDG_RUNTIME_DIR", ""))
 
@@ -35,7 +36,7 @@ class SecretFiles:
             for name in (self._name, attempt_id, key):
                 directory /= name
                 directory.mkdir(mode=0o700, exist_ok=True)
-                if directory.is_symlink() or directory.stat().st_uid != os.getuid():
+                if is_symlink(directory) or directory.stat().st_uid != os.getuid():
                     raise ExecutionError(FailureClass.REFUSED, f"{directory} belongs to another user")
             for name, content in files.items():
                 with open(directory / name, "xb", opener=_for_owner) as file:
@@ -68,7 +69,7 @@ class SecretFiles:
 
     def _roots(self) -> list[Path]:
         roots = [Path(place) / self._name for place in _IN_MEMORY if place]
-        return [root for root in roots if root.is_dir() and not root.is_symlink()]
+        return [root for root in roots if is_dir(root) and not is_symlink(root)]
 
 
 def _for_owner(path: str, flags: int) -> int:

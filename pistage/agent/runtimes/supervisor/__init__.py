@@ -21,6 +21,7 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.plan import FailureClass
+from pistage.file_status import is_file
 
 #: The supervisor's path in a container. The same directory holds the output of the container's commands.
 PATH: Final = "/.pistage/supervisor"
@@ -65,7 +66,7 @@ def archive(architecture: str, *, is_ready: bool = False) -> bytes:
 @functools.cache
 def programs() -> Mapping[str, bytes]:
     """Return the supervisor binaries, keyed by architecture."""
-    return {file.name: file.read_bytes() for file in sorted(_HERE.iterdir()) if file.is_file() and not file.suffix}
+    return {file.name: file.read_bytes() for file in sorted(_HERE.iterdir()) if is_file(file) and not file.suffix}
 
 
 def version() -> str:
@@ -75,7 +76,7 @@ def version() -> str:
 
 def _found(architecture: str) -> Path:
     file = _HERE / architecture
-    if not file.is_file():
+    if not is_file(file):
         raise ExecutionError(
             FailureClass.REFUSED, f"Pistage has no step supervisor for the architecture {architecture}"
         )

@@ -17,6 +17,7 @@ import click
 from pistage.cli.screen import stdio
 from pistage.config.addresses import DEFAULT_PORT, is_loopback
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 lazy from pistage.master.secrets.cluster_key import make_key_file
 lazy from pistage.master.tls.certificates import read_authorities
 
@@ -35,7 +36,7 @@ def write_configuration(directory: Path, masters: Sequence[str]) -> None:
     directory = directory.absolute()
     directory.mkdir(mode=0o750, parents=True, exist_ok=True)
     files = {f"master-{number}.yaml": _master(directory, url, urls) for number, url in enumerate(urls, 1)}
-    known = [name for name in ("token", "cluster-key", "client.yaml", *files) if (directory / name).exists()]
+    known = [name for name in ("token", "cluster-key", "client.yaml", *files) if exists(directory / name)]
     if known:
         raise PistageError(
             Code.CONFLICT, f"{directory} already has {', '.join(known)}", hint="use another directory for a new cluster"

@@ -26,6 +26,7 @@ from pistage.config.client import ClientConfig
 from pistage.config.layers import Config, load, read_token
 from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
+from pistage.file_status import is_dir
 lazy from pistage.cli.commands.cluster.init_files import as_pem, master_url, write_configuration
 lazy from pistage.cli.commands.cluster.install.machine import LocalMachine
 lazy from pistage.cli.commands.cluster.install.options import InstallOptions
@@ -141,7 +142,7 @@ def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table",
         with progress_meter() as progress:
             return await take_backup(client, directory, progress, verifies_all=verify), cluster["cluster_keys"]
 
-    if not directory.absolute().parent.is_dir():
+    if not is_dir(directory.absolute().parent):
         raise PistageError(Code.USAGE, f"there is no directory {directory.absolute().parent}")
     taken, keys = call_cluster(config, take)
     counts = {"runs": taken.runs, "artifacts": taken.artifacts, "fetched_bytes": taken.fetched_bytes}
@@ -206,7 +207,7 @@ def snapshot(*, file: Path, stale: bool, config: Config[ClientConfig], fmt: str 
             size = await client.save_snapshot(file, is_stale=stale, progress=progress)
         return size, (await client.fetch_cluster()).get("cluster_keys") or []
 
-    if not file.absolute().parent.is_dir():
+    if not is_dir(file.absolute().parent):
         raise PistageError(Code.USAGE, f"there is no directory {file.absolute().parent}")
     size, keys = call_cluster(config, save)
     stdio.print_message(f"{file}: {stdio.size(size)}")
@@ -447,7 +448,7 @@ def restore(
 @master_options
 def recover(*, force_new: bool, settings: MasterConfig) -> None:
     own_url = advertised_url(settings)
-    if not settings.data_dir.is_dir():
+    if not is_dir(settings.data_dir):
         raise recovery.no_master_in(settings.data_dir)
     with recovery.hold(settings.data_dir):
         with progress_meter() as progress:

@@ -16,6 +16,7 @@ from pistage.agent.runtimes.common.registry.documents import (
 from pistage.agent.runtimes.common.registry.image_files import WriteChunk
 from pistage.background import run_in_thread
 from pistage.core import limits
+from pistage.file_status import is_dir
 
 _DOCUMENT_BYTES_MAX: Final = 4 * limits.MIB
 _MEMBERS_MAX: Final = 200_000  # further files of a tar archive are ignored
@@ -27,7 +28,7 @@ class ArchiveMembers:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._tar_extents = None if path.is_dir() else _extents_in_tar(path)
+        self._tar_extents = None if is_dir(path) else _extents_in_tar(path)
 
     def is_tar_with(self, member: str) -> bool:
         return self._tar_extents is not None and member in self._tar_extents

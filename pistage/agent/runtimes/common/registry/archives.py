@@ -26,6 +26,7 @@ from pistage.agent.runtimes.common.registry.documents import (
 from pistage.agent.runtimes.common.registry.image_files import WriteChunk
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
 from pistage.background import run_in_thread
+from pistage.file_status import is_dir
 from pistage.validation import Model
 from pistage.value import field
 
@@ -167,7 +168,7 @@ class _Image(NamedTuple):
 
 def _stamp_of(path: Path) -> tuple[int, ...]:
     """Return a value that changes when the archive is modified or replaced."""
-    found = (path / _INDEX if path.is_dir() else path).stat()
+    found = (path / _INDEX if is_dir(path) else path).stat()
     return found.st_ino, found.st_size, found.st_ctime_ns
 
 

@@ -39,6 +39,7 @@ from pistage.agent.runtimes.docker.engine.tar_stream import without_padding
 from pistage.agent.runtimes.supervisor.channel import OpenChannels
 from pistage.core.plans.plan import RegistryAuth
 from pistage.errors import PistageError
+from pistage.file_status import exists
 from pistage.files import load_key_pair, tls_trusting_file
 from pistage.value import replace
 
@@ -667,7 +668,7 @@ def _tls_of(directory: Path, origin: str) -> ssl.SSLContext:
     authority, certificate, key = (directory / name for name in ("ca.pem", "cert.pem", "key.pem"))
     try:
         context = tls_trusting_file(authority, what="the CA")
-        if certificate.exists() or key.exists():
+        if exists(certificate) or exists(key):
             load_key_pair(context, certificate.read_bytes(), key.read_bytes())
     except (OSError, PistageError) as error:  # includes SSLError
         raise EngineGoneError(f"cannot load the TLS certificates in {directory} ({origin}): {error}") from None

@@ -15,6 +15,7 @@ from msgspec import Meta
 
 from pistage.config.services import AgentConfig
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.files import decoded, read_bytes
 from pistage.validation import BeforeValidator, InvalidValueError, Model
 from pistage.value import Frozen, Hidden, field
@@ -89,12 +90,12 @@ def find_access(
         return _of_files([settings.kubeconfig], settings)
     if listed := environ.get("KUBECONFIG"):
         named = [Path(name) for name in listed.split(":") if name]
-        files = [file for file in named if file.exists()]
+        files = [file for file in named if exists(file)]
         if not files:
             raise _usage_error(f"KUBECONFIG names no file that exists: {listed}")
         return _of_files(files, settings)
     host = environ.get("KUBERNETES_SERVICE_HOST")
-    if host and (account / "token").exists():
+    if host and exists(account / "token"):
         if ":" in host:  # IPv6
             host = f"[{host}]"
         address = f"https://{host}:{environ.get('KUBERNETES_SERVICE_PORT', '443')}"

@@ -26,6 +26,7 @@ from typing import Final
 from pistage.agent.directory import try_lock
 from pistage.agent.runtimes.common.registry.documents import ImageContents, ImageLayer
 from pistage.agent.runtimes.common.registry.references import ImageReference
+from pistage.file_status import exists, is_dir
 from pistage.validation import InvalidValueError, Model
 from pistage.wire import new_id
 from pistage.wire.clock import boot_id
@@ -279,12 +280,12 @@ class ImageDirectory:
             return None
         if record.unsynced_boot not in {_SYNCED, self._boot}:  # a reboot may have lost some of its files
             return None
-        return record if (self.layers / key).is_dir() else None
+        return record if is_dir(self.layers / key) else None
 
     def _held_keys(self) -> set[str]:
         held: set[str] = set()
         for link in _listed(self._holders):
-            if not link.exists():  # that agent's data directory was deleted
+            if not exists(link):  # that agent's data directory was deleted
                 link.unlink()
             for file in _listed(link):
                 held.update(key_of(layer) for hold in _holds_in(file) for layer in hold.contents.layers)

@@ -29,6 +29,7 @@ from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
 from pistage.agent.shell_programs import load_shell_program, with_shell_variables
 from pistage.background import run_in_thread
+from pistage.file_status import is_dir
 
 # Address offsets in the subnet.
 _WAY_OUT = 2  # the outbound gateway, as slirp4netns determines
@@ -219,4 +220,4 @@ class Router:
 
 
 def _has_ipv6() -> bool:
-    return Path("/proc/sys/net/ipv6").is_dir()
+    return is_dir(Path("/proc/sys/net/ipv6"))

@@ -24,6 +24,7 @@ from pistage.config.layers import load
 from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core.values.text import decode_text
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.master.secrets.cluster_key import make_key_file, read_cluster_keys
 from pistage.master.tls.certificates import read_authorities
 from pistage.predefined import deployment_file
@@ -55,10 +56,10 @@ def missing_files(machine: LocalMachine, options: InstallOptions) -> Iterator[In
         files[directory / "ca.pem"] = (as_pem(authority), write_public)
         client["tls_ca"] = directory / "ca.pem"
     files[directory / "client.yaml"] = (_as_yaml(client), write_shared)
-    missing = [file for file in files if not file.exists()]
+    missing = [file for file in files if not exists(file)]
     # On a first installation, set the directory's mode and owner even if it exists. The administrator may have created
     # it beforehand, to hold the TLS certificate.
-    if not (directory / "master.yaml").exists():
+    if not exists(directory / "master.yaml"):
         title = f"create {directory}, for root and the group {USER}"
         yield InstallStep(title=title, apply=partial(machine.make_directory, directory, 0o750, f"root:{USER}"))
     for file in missing:
@@ -69,8 +70,8 @@ def missing_files(machine: LocalMachine, options: InstallOptions) -> Iterator[In
 def _read_key(machine: LocalMachine, options: InstallOptions) -> tuple[str, str]:
     """Return the text of the cluster key file, and its CA certificates. Only a cluster without data gets a new key."""
     dev_key_file = LocalDataDir(options.dev_dir).cluster_key_file if options.dev_dir else None
-    key_file = machine.key_file if machine.key_file.exists() else dev_key_file
-    if has_files(machine.master_dir) and not machine.key_file.exists():
+    key_file = machine.key_file if exists(machine.key_file) else dev_key_file
+    if has_files(machine.master_dir) and not exists(machine.key_file):
         message = f"{machine.master_dir} has the data of a cluster, but {machine.key_file} is missing"
         raise PistageError(Code.CONFLICT, message, hint="restore that cluster's key, or move its data away")
     if dev_key_file and key_file and not _has_current_key_of(key_file, dev_key_file):
@@ -106,9 +107,9 @@ def _master_file(machine: LocalMachine, options: InstallOptions) -> str:
         "cluster_key_file": machine.key_file,
         "token_file": machine.config_dir / "token",
     }
-    if file.exists():
+    if exists(file):
         _refuse_differences(file, load(MasterConfig, environ={}, file=file).settings, chosen)
-    elif (machine.config_dir / "master-1.yaml").exists():
+    elif exists(machine.config_dir / "master-1.yaml"):
         message = f"{machine.config_dir} has the files of `cluster init` without --install"
         raise PistageError(Code.CONFLICT, message, hint="link this master's file: ln -s master-1.yaml master.yaml")
     defaults = {"public_url": options.url.removesuffix(":443"), "default_image": DEFAULT_IMAGE}
@@ -121,7 +122,7 @@ def _agent_file(machine: LocalMachine, options: InstallOptions) -> str:
     """Return the text of agent.yaml. If the file is new, first check that its runtime is available."""
     file = machine.config_dir / "agent.yaml"
     chosen: dict[str, object] = {"runtime": options.runtime, "data_dir": machine.agent_dir}
-    if file.exists():
+    if exists(file):
         _refuse_differences(file, load(AgentConfig, environ={}, file=file).settings, chosen)
     elif options.runtime == "docker":
         engine = asyncio.run(probe_engine())

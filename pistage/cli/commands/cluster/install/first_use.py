@@ -16,6 +16,7 @@ from pistage.config.client import ClientConfig
 from pistage.config.layers import Config, load
 from pistage.config.services import AgentConfig
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 
 if TYPE_CHECKING:
     from pistage.cli.commands.cluster.install.machine import LocalMachine
@@ -27,7 +28,7 @@ _JOIN_S: Final = 60.0
 
 def needs_join(machine: LocalMachine) -> bool:
     """Return whether the agent has no credential yet, neither in its data directory nor in its configuration."""
-    if (file := machine.config_dir / "agent.yaml").exists():
+    if exists(file := machine.config_dir / "agent.yaml"):
         settings = load(AgentConfig, environ={}, file=file).settings
         if settings.token or settings.token_file or settings.join:
             return False

@@ -11,6 +11,7 @@ from typing import Final
 from pistage import __version__
 from pistage.agent.directory import fsync_directory, replace_file
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists, is_dir
 from pistage.value import Frozen
 
 USER: Final = "pistage"
@@ -39,7 +40,7 @@ class LocalMachine:
 
     def check(self, *, needs_systemd: bool = True) -> None:
         """Raise PistageError unless root runs this command under systemd, and the units would start this version."""
-        if needs_systemd and not (self.root / "run/systemd/system").is_dir():
+        if needs_systemd and not is_dir(self.root / "run/systemd/system"):
             hint = "omit --install, and start the master with `pistage serve`; see docs/operations/deployment.md"
             raise PistageError(Code.USAGE, "--install needs systemd, which does not run here", hint=hint)
         if self.run("id", "-u") != "0":
@@ -56,7 +57,7 @@ class LocalMachine:
         An old kernel has no setting for this, and always reserves those ports for root.
         """
         setting = self.root / "proc/sys/net/ipv4/ip_unprivileged_port_start"
-        if not setting.exists():
+        if not exists(setting):
             return
         first = int(setting.read_bytes())
         if first <= port:
@@ -115,4 +116,4 @@ class LocalMachine:
 
 
 def has_files(directory: Path) -> bool:
-    return directory.is_dir() and any(one.name != "lost+found" for one in directory.iterdir())
+    return is_dir(directory) and any(one.name != "lost+found" for one in directory.iterdir())

@@ -15,6 +15,7 @@ from pistage.cli.screen import stdio, terminal
 from pistage.config.layers import load
 from pistage.config.services import AgentConfig
 from pistage.errors import Code, PistageError
+from pistage.file_status import exists
 from pistage.value import replace
 
 
@@ -100,7 +101,7 @@ def _print_next(machine: LocalMachine, options: InstallOptions) -> None:
         stdio.print_message(f"browsers and Git providers must trust the CA in {machine.config_dir / 'ca.pem'}")
     stdio.print_message(f"back up {machine.key_file}: without it the secrets of the cluster are lost")
     stdio.print_message(_about_builds(machine.config_dir / "agent.yaml"))
-    if options.dev_dir and options.dev_dir.joinpath("cluster-key").exists():
+    if options.dev_dir and exists(options.dev_dir.joinpath("cluster-key")):
         stdio.print_message(f"once you have seen your runs, delete {options.dev_dir}: it has that key too", fg="yellow")
     has_git, _ = machine.call("git", "version")
     if not has_git:

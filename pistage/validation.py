@@ -191,7 +191,7 @@ def validated_json[T](kind: type[T], text: str | bytes) -> T:
     """Parse JSON, validate it and convert it to the type `kind`. Raise `InvalidValueError` if it is invalid."""
     try:
         given = msgspec.json.decode(text)
-    except msgspec.DecodeError, ValueError, RecursionError:  # in msgspec 0.20, `DecodeError` is not a `ValueError`
+    except ValueError, RecursionError:
         raise InvalidValueError("expected JSON") from None
     return validated(kind, given)
 

@@ -91,7 +91,7 @@ class IdTokenSigner:
         name, key = self._signing_key()
         times = {"iat": now_s, "nbf": now_s - 60, "exp": now_s + VALID_S}  # `nbf` allows for a verifier's slow clock
         body = {"iss": self._issuer, "aud": audience, **times, **claims}
-        return jwt.encode(body, key, self._algorithm, headers={"kid": name})
+        return jwt.encode(body, jwt.Key.load(key, self._algorithm), headers={"kid": name})
 
     def discovery(self) -> dict[str, Any]:
         """Return the issuer's OpenID Connect discovery document."""

@@ -236,7 +236,7 @@ def _is_app(token: str) -> bool:
     """Check a JWT. PyJWT would compare its times with the real clock instead of the virtual one."""
     options = {"require": ["iat", "exp"], "verify_iat": False, "verify_exp": False}
     try:
-        claims = jwt.decode(token, app_key().public_key(), ["RS256"], issuer=APP_ID, options=options)
+        claims = jwt.decode(token, jwt.Key.load(app_key().public_key(), "RS256"), issuer=APP_ID, options=options)
     except jwt.InvalidTokenError:
         return False
     return bool(claims["iat"] <= time.time() < claims["exp"] <= time.time() + 600)

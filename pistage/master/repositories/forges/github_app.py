@@ -221,7 +221,8 @@ class GitHubApp:
 
     def _jwt(self) -> str:
         now = int(time.time())
-        return jwt.encode({"iat": now - _DRIFT_S, "exp": now + _JWT_S, "iss": self._app_id}, self._key, "RS256")
+        claims = {"iat": now - _DRIFT_S, "exp": now + _JWT_S, "iss": self._app_id}
+        return jwt.encode(claims, jwt.Key.load(self._key, "RS256"))
 
 
 def _name_in(path: str) -> str:

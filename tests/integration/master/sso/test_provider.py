@@ -71,9 +71,18 @@ async def test_id_token_without_the_providers_signature_is_rejected(provider: Fa
     provider.keys.append(jwt.algorithms.HMACAlgorithm.to_jwk(secret, as_dict=True) | {"kid": "shared"})
     for sign, words in [
         (lambda claims: jwt.encode(claims, None, "none"), "it is not signed"),
-        (lambda claims: jwt.encode(claims, secret, "HS256", {"kid": "shared"}), "signed with 'HS256'"),
-        (lambda claims: jwt.encode(claims, stranger, "ES256", {"kid": "first"}), "none of the provider's keys"),
-        (lambda claims: jwt.encode(claims, stranger, "ES256", {"jwk": own_key}), "none of the provider's keys"),
+        (
+            lambda claims: jwt.encode(claims, jwt.Key.load(secret, "HS256"), headers={"kid": "shared"}),
+            "signed with 'HS256'",
+        ),
+        (
+            lambda claims: jwt.encode(claims, jwt.Key.load(stranger, "ES256"), headers={"kid": "first"}),
+            "none of the provider's keys",
+        ),
+        (
+            lambda claims: jwt.encode(claims, jwt.Key.load(stranger, "ES256"), headers={"jwk": own_key}),
+            "none of the provider's keys",
+        ),
         (lambda claims: provider.signed(claims).rpartition(".")[0] + ".", "none of the provider's keys"),
         (lambda claims: "no token", "ID token was rejected"),
     ]:
@@ -86,7 +95,7 @@ async def test_short_key_or_encryption_key_is_not_accepted_for_signing(provider:
     await assert_refused(browser, 401, "none of the provider's keys")
     short = rsa.generate_private_key(65537, 1024)
     provider.keys = [jwt.algorithms.RSAAlgorithm.to_jwk(short.public_key(), as_dict=True)]
-    provider.sign = lambda claims: jwt.encode(claims, short, "RS256")
+    provider.sign = lambda claims: jwt.encode(claims, jwt.Key.load(short, "RS256"))
     with pytest.warns(UserWarning, match="1024"):  # raised when the fake provider signs
         await assert_refused(browser, 401, "2048")
 
@@ -100,7 +109,9 @@ async def test_variations_allowed_by_the_standard_are_accepted(provider: FakePro
         ("EdDSA", ed25519.Ed25519PrivateKey.generate()),
     ]:
         provider.keys.append(jwt.get_algorithm_by_name(algorithm).to_jwk(key.public_key(), as_dict=True))
-        provider.sign = lambda claims, key=key, algorithm=algorithm: jwt.encode(claims, key, algorithm)  # no kid
+        provider.sign = lambda claims, key=key, algorithm=algorithm: jwt.encode(
+            claims, jwt.Key.load(key, algorithm)
+        )  # no kid
         status, session = await log_in(browser)
         assert (status, session.get("owner")) == (200, "ada"), session
 
@@ -114,7 +125,7 @@ async def test_keys_are_cached_until_the_provider_rotates_them(provider: FakePro
         provider.rotate(kid)
         assert (await log_in(browser))[0] == 200
     assert provider.asked["/keys"] == 3
-    provider.sign = lambda claims: jwt.encode(claims, old, "ES256", {"kid": "first"})
+    provider.sign = lambda claims: jwt.encode(claims, jwt.Key.load(old, "ES256"), headers={"kid": "first"})
     assert (await log_in(browser))[0] == 401
 
 

@@ -109,7 +109,8 @@ class TokenService:
             "access": access,
         }
         chain = [base64.b64encode(ssl.PEM_cert_to_DER_cert(self._signer.cert_pem.bytes().decode())).decode()]
-        token = jwt.encode(claims, self._signer.private_key_pem.bytes(), "ES256", {"x5c": chain})
+        key = jwt.Key.load(self._signer.private_key_pem.bytes(), "ES256")
+        token = jwt.encode(claims, key, headers={"x5c": chain})
         return web.json_response({"token" if login else "access_token": token})
 
 

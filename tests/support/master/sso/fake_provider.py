@@ -60,7 +60,7 @@ class FakeProvider:
         self.keys = [jwt.algorithms.ECAlgorithm.to_jwk(self.key.public_key(), as_dict=True) | {"kid": kid}]
 
     def signed(self, claims: dict[str, Any]) -> str:
-        return jwt.encode(claims, self.key, "ES256", {"kid": self.kid})
+        return jwt.encode(claims, jwt.Key.load(self.key, "ES256"), headers={"kid": self.kid})
 
     async def start(self) -> None:
         app = web.Application()

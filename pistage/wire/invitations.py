@@ -57,9 +57,10 @@ def parse_join_token(line: str) -> Invitation:
     # A pasted token may have gained line breaks, invisible characters or quotes.
     without_whitespace = "".join(line.split())
     text = strip_invisible(without_whitespace).strip("'\"").removeprefix(_PREFIX)
-    padding = "=" * (-len(text) % 4)  # `Invitation.line` removes the padding of base64
     try:
-        match json.loads(base64.urlsafe_b64decode(text + padding)):
+        # Characters outside the alphabet, such as a full stop after the token, are ignored.
+        decoded = base64.b64decode(text, b"-_", validate=False, padded=False, ignorechars=b"")
+        match json.loads(decoded):
             case [list(masters), str(authority), str(secret)] if _are_urls(masters):
                 return Invitation(masters=tuple(masters), authority=authority, secret=secret)
     except ValueError:  # includes UnicodeDecodeError and binascii.Error

@@ -11,7 +11,6 @@ that may still be unpacked.
 
 from __future__ import annotations
 
-import base64
 import json
 import re
 from collections.abc import Iterator
@@ -31,6 +30,7 @@ from pistage.agent.logs.secret_heuristics import (
     looks_like_name,
 )
 from pistage.core import limits
+from pistage.core.values.base64_text import decode_base64
 
 _DEPTH_MAX: Final = 4  # enough for a URL in JSON in a field of a base64-encoded file
 
@@ -89,7 +89,7 @@ def _parts_of_text(text: str, depth: int) -> set[str]:
 def _parts_of_base64(text: str, depth: int) -> set[str]:
     """If `text` is the base64 encoding of printable text, return the parts of the decoded text. Ignore whitespace."""
     with suppress(ValueError):  # the text is not base64 of UTF-8
-        decoded = base64.b64decode("".join(text.split()), validate=True).decode()
+        decoded = decode_base64("".join(text.split())).decode()
         if "".join(decoded.split()).isprintable():
             return _parts_of_text(decoded, depth)
     return set()

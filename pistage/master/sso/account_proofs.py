@@ -47,7 +47,7 @@ class AccountProofs:
         """Return a proof's account. Raise PistageError `forbidden` if it has expired, or is for another session."""
         text, _, signature = proof.partition(".")
         if proof.isascii() and hmac.compare_digest(signature, self._signature(session, text)):
-            statement: _Statement = codec.from_json(_Statement, urlsafe_b64decode(text + "==").decode())
+            statement: _Statement = codec.from_json(_Statement, urlsafe_b64decode(text).decode())
             if statement.ends_at > self._now_ms():
                 return statement.account
         message = "this request to link an account has expired, or was not started in this browser session"

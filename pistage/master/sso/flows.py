@@ -83,7 +83,7 @@ class SsoFlows:
                 "this login was not started in this browser, or has expired",
                 hint="log in again; the browser must accept cookies",
             )
-        payload = urlsafe_b64decode(parts["said"] + "==").decode()  # "==" restores the padding; any excess is ignored
+        payload = urlsafe_b64decode(parts["said"]).decode()
         ends_at, _random, page, *link_mark = payload.split(" ")
         if int(ends_at) <= self._now_ms():
             raise PistageError(

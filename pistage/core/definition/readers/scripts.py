@@ -7,7 +7,6 @@ parameters as PISTAGE_PARAM_<NAME>.
 from __future__ import annotations
 
 import base64
-import binascii
 import json
 import re
 from collections.abc import Mapping
@@ -24,6 +23,7 @@ from pistage.core.definition.templates.template import is_template
 from pistage.core.plans import languages
 from pistage.core.plans.languages import Installer, Language
 from pistage.core.plans.plan import Program
+from pistage.core.values.base64_text import decode_base64
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.core.values.scalars import Number, ScalarKind
 from pistage.core.values.text import with_newlines
@@ -166,8 +166,8 @@ def _stdin(report: DocumentReport, node: Node | None) -> str:
         encoded = node.get("base64")
         text = text_field(report, encoded, "stdin.base64")
         try:
-            data = base64.b64decode((text or "").encode(), validate=True)
-        except binascii.Error, ValueError:
+            data = decode_base64(text or "")
+        except ValueError:
             report.error(
                 encoded or node, "bad-base64", "stdin.base64 is not base64", "or write 'stdin: …' with a string"
             )

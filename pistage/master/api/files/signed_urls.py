@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Callable
 from enum import StrEnum, auto
 from typing import Final
@@ -97,7 +97,7 @@ class FileTickets:
         Raises PistageError `forbidden` if the ticket is expired or forged.
         """
         try:
-            raw = urlsafe_b64decode(ticket + "=" * (-len(ticket) % 4))  # restore the padding to a multiple of 4
+            raw = b64decode(ticket, b"-_", padded=False, ignorechars=b"=")
         except ValueError:
             raw = b""  # this fails the signature check below
         payload = raw[:-_SIGNATURE_BYTES]

@@ -61,7 +61,7 @@ def _as_protobuf_json(fields: dict[str, Any]) -> dict[str, Any]:
         if key in fields:
             raw = bytes.fromhex(fields[key])
             assert len(raw) == size
-            fields[key] = base64.b64encode(raw).decode()
+            fields[key] = base64.urlsafe_b64encode(raw).decode()
     return fields
 
 

@@ -120,6 +120,7 @@ def test_only_lines_with_a_secret_field_are_masked(secret: str, parts: list[str]
         ("https://example.org/services/T01/4eC39HqLyjWD", "4eC39HqLyjWD"),
         ("url: https://example.org/a?v=1&sig=swordfish", "swordfish"),
         (base64.encodebytes(KUBECONFIG.encode()).decode(), "kube-9911-aabb-ccdd"),
+        ("aHVudGVyMmh1bnRlcjIx=", "hunter2hunter21"),  # superfluous padding
     ],
 )
 def test_secret_field_is_detected_by_name_or_value(secret: str, part: str) -> None:

@@ -439,7 +439,8 @@ class Engine:
         route = f"containers/{container}/archive"
         async with self._request("GET", route, query={"path": path}, timeout_s=timeout_s) as response:
             stat = response.headers.get(_PATH_STAT)
-            if stat and json.loads(base64.urlsafe_b64decode(stat))["mode"] & _MODE_SYMLINK:
+            # Docker writes standard Base64, and Podman the URL-safe kind.
+            if stat and json.loads(base64.b64decode(stat.replace("-", "+").replace("_", "/")))["mode"] & _MODE_SYMLINK:
                 raise EngineError(HTTPStatus.NOT_FOUND, f"{path} is a symbolic link")
             yield response.content
 

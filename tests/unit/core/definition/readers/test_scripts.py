@@ -76,6 +76,10 @@ def test_standard_input_of_a_script_may_be_base64() -> None:
     assert program_in("name: a\nscript: x\nlanguage: sh\nstdin: {base64: AP8=}\n").stdin == "AP8="
 
 
+def test_base64_of_standard_input_may_have_superfluous_padding() -> None:
+    assert base64.b64decode(program_in("name: a\nscript: x\nlanguage: sh\nstdin: {base64: YWJj==}\n").stdin) == b"abc"
+
+
 @pytest.mark.parametrize(
     ("steps", "contexts"),
     [

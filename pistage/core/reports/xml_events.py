@@ -39,6 +39,8 @@ class XmlEvents:
         self._parser.StartElementHandler = self._open
         self._parser.EndElementHandler = self._close
         self._parser.StartDoctypeDeclHandler = _refuse_declarations
+        # Otherwise Expat waits for twice the data after an incomplete token, which `feed` would count as one token.
+        self._parser.SetReparseDeferralEnabled(False)
         self._parser.EntityDeclHandler = _refuse_entity
         if text is not None:
             self._parser.CharacterDataHandler = text

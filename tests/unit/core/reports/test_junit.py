@@ -6,6 +6,7 @@ import pytest
 
 from pistage.core.reports import JUnitResults, ReportError
 from pistage.core.reports.junit import SLOWEST_MAX
+from pistage.core.reports.xml_events import XmlEvents
 from tests.support.core.reports.reading import counts, read
 
 PYTEST = """<?xml version="1.0" encoding="utf-8"?><testsuites name="pytest tests"><testsuite name="pytest" errors="1"
@@ -210,6 +211,18 @@ BOMB = '<!DOCTYPE a [<!ENTITY b "bbbb"><!ENTITY c "&b;&b;">]><a><testcase name="
 def test_invalid_report_is_rejected_with_a_reason(text: str, reason: str) -> None:
     with pytest.raises(ReportError, match=reason):
         read(text)
+
+
+@pytest.mark.parametrize("chunk_bytes", [10_000, 50_000, 65_536])
+@pytest.mark.parametrize("offset", [0, 30_000, 60_000])
+def test_element_just_below_the_size_limit_is_accepted(chunk_bytes: int, offset: int) -> None:
+    names = []
+    events = XmlEvents(lambda name, _: names.append(name), lambda _: None)
+    document = f'<r>{" " * offset}<a m="{"x" * 1_030_000}"/>{" " * 2**20}</r>'.encode()
+    for begin in range(0, len(document), chunk_bytes):
+        events.feed(document[begin : begin + chunk_bytes])
+    events.close()
+    assert names == ["r", "a"]
 
 
 def test_results_before_a_parse_error_are_counted() -> None:

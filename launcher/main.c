@@ -15,6 +15,8 @@
 #include <fcntl.h>
 #include <fnmatch.h>
 #include <ftw.h>
+#include <langinfo.h>
+#include <locale.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -230,6 +232,15 @@ static bool prepare(const char *base, const char *tree) {
     return is_held;
 }
 
+/* Return Python's options. Python uses UTF-8 in every locale, and `-I` makes it ignore PYTHONUTF8, so turn that off in a
+ * locale with another character set, such as ISO-8859-1. ASCII is the set of a missing locale, and counts as UTF-8. */
+static char *python_options(void) {
+    setlocale(LC_CTYPE, "");
+    const char *characters = nl_langinfo(CODESET);
+    bool is_utf8 = !strcmp(characters, "UTF-8") || !strcmp(characters, "ANSI_X3.4-1968");
+    return is_utf8 ? "-IB" : "-IBXutf8=0";
+}
+
 /* Exec Pistage from this directory. Returns only on failure. */
 static void start_in(const char *directory, int count, char **arguments) {
     char *base = safe_directory(directory);
@@ -238,7 +249,7 @@ static void start_in(const char *directory, int count, char **arguments) {
     if (!prepare(base, tree) || !check_owner(tree, false)) return;
     char **words = calloc(count + 4, sizeof *words);
     if (!words) abort();
-    words[0] = join(tree, PYTHON), words[1] = "-IB", words[2] = join(tree, "bin/pistage");
+    words[0] = join(tree, PYTHON), words[1] = python_options(), words[2] = join(tree, "bin/pistage");
     for (int i = 1; i < count; i++) words[i + 2] = arguments[i];
     execv(words[0], words);
     fail_by_errno(words[0]);

@@ -273,3 +273,21 @@ def test_run_without_home_or_user_name_suggests_data_dir(tree: Path, tmp_path: P
     nameless = {"after": "mount -t tmpfs etc /etc; mount -o remount,bind,ro /", "PISTAGE_UNPACK_DIR": tree.parent}
     refused = pistage("run", tmp_path / "a.yaml", "--runtime", "host", **nameless)
     assert re.fullmatch(r"error: .*/\.local/share/pistage.*\nhint: .*--data-dir.*\n", refused.stderr), refused.stderr
+
+
+@pytest.mark.parametrize(("locale", "encoding"), [("latin1", "iso-8859-1"), ("C", "utf-8"), ("missing", "utf-8")])
+def test_arguments_and_output_use_the_character_set_of_the_locale(
+    tree: Path, tmp_path: Path, locale: str, encoding: str
+) -> None:
+    characters = "".join(f"<U{number:04X}> \\x{number:02x}\n" for number in range(256))
+    (tmp_path / "charmap").write_text(f"<code_set_name> ISO-8859-1\nCHARMAP\n{characters}END CHARMAP\n")
+    (tmp_path / "source").write_text("LC_CTYPE\nEND LC_CTYPE\n")
+    # The exit code is 1, because the other categories are missing.
+    making = ["localedef", "--force", "--quiet", "-f", tmp_path / "charmap", "-i", tmp_path / "source"]
+    subprocess.run([*making, tmp_path / "latin1"], check=False)
+    (tmp_path / "a.yaml").write_text("name: a\nimage: a\nrun: echo {{ .place }}\n")
+    environ = {"LOCPATH": tmp_path, "LC_CTYPE": locale, "HOME": tmp_path, "PISTAGE_UNPACK_DIR": tree.parent}
+    command = [require_executable(), "plan", tmp_path / "a.yaml", "--with", "place=Büro".encode(encoding)]
+    done = subprocess.run(command, env=environ, capture_output=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "Büro".encode(encoding) in done.stdout

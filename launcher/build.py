@@ -180,7 +180,7 @@ def write_lock(host: Architecture, work: Path, *, is_upgrade: bool) -> None:
         into = work / target.machine
         wheels = [*download_wheels(python, target, into), download_zig(python, target, into)]
         hashes |= {wheel.name: sha256_of(wheel) for wheel in wheels}
-        hashes |= install_held_back(target, into / "sqlite")
+        hashes = install_held_back(target, into / "sqlite") | hashes
     LOCK.write_text("".join(f"{digest}  {name}\n" for name, digest in sorted(hashes.items())))
 
 

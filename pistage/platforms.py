@@ -14,10 +14,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, Final
 lazy import ctypes
-lazy import fcntl
-lazy import msvcrt
 lazy import socket
 lazy import tempfile
+
+if sys.platform == "win32":
+    lazy import msvcrt
+else:
+    lazy import fcntl
 
 IS_LINUX = sys.platform == "linux"
 IS_MACOS = sys.platform == "darwin"

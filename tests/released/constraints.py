@@ -111,7 +111,7 @@ def _is_value(kind):
 def _accepts(kind, given):
     try:
         codec.from_plain(kind, given) if _is_value(kind) else kind.model_validate(given)
-    except ValueError, PistageError:
+    except (ValueError, PistageError):
         return False
     return True
 

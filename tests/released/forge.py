@@ -12,7 +12,7 @@ from collections.abc import Coroutine, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from aiohttp import web
 from yarl import URL
@@ -20,6 +20,8 @@ from yarl import URL
 from tests.support.forges.github import FakeGitHub, refusal
 from tests.support.forges.servers import a_forge
 from tests.support.forges.site import Kept, Pull
+
+Result = TypeVar("Result")
 
 REPOSITORY = "shop/prices"
 #: The repository with previews and comments. It is empty in the records of releases without them.
@@ -112,7 +114,7 @@ class RecordedForge:
                         raise
                 await asyncio.sleep(0.5)
 
-    def _wait_for[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
+    def _wait_for(self, work: Coroutine[Any, Any, Result]) -> Result:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
 

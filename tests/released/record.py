@@ -410,7 +410,7 @@ def until(condition: Callable[[], Any], timeout_s: float = 60.0) -> None:
         try:
             if condition():
                 return
-        except urllib.error.URLError, ConnectionError:
+        except (urllib.error.URLError, ConnectionError):
             pass
         time.sleep(0.1)
     raise TimeoutError("the cluster did not get there")

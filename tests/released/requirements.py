@@ -124,7 +124,7 @@ def merged(first: Any, second: Any) -> Any:
     if isinstance(first, dict) and isinstance(second, dict):
         return first | {name: merged(first.get(name), value) for name, value in second.items()}
     if isinstance(first, list) and isinstance(second, list) and len(first) == len(second):
-        return list(map(merged, first, second, strict=True))
+        return list(map(merged, first, second))
     return first if first is not None and second == "x" else second
 
 

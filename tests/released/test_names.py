@@ -31,7 +31,6 @@ GONE = {
     "pistage.core.schedule.explaining.Turn",
     "pistage.master.api.deliveries.payload_of",
     "pistage.master.api.forms.NAMES",
-    "pistage.master.api.routes.openapi",
     "pistage.master.heartbeats.Answer",
     "pistage.master.reading.turns.Waiting",
     "pistage.master.reading.walk.Batch",

@@ -143,9 +143,9 @@ async def _require_registry(settings: AgentConfig, image: str) -> None:
 
 async def _why_unreachable(url: str) -> str:
     """Return why the registry at `url` does not respond, or "" if it responds with any status."""
+    network = SocketNetwork()
 
     def ask() -> str:
-        network = SocketNetwork()
         try:
             run_blocking(network.send("GET", f"{url}/v2/", {}, None, silence_s=_REGISTRY_S))
         except (*CONNECTION_ERRORS, PistageError) as error:

@@ -9,10 +9,12 @@ import sys
 from importlib.util import find_spec
 from typing import Final
 lazy import logging
-lazy import resource
 
 from pistage import platforms
 from pistage.errors import Code, PistageError
+
+if sys.platform != "win32":
+    lazy import resource
 
 #: File descriptors that a master needs: for log files, agent connections, log readers (`limits.READERS_MAX`) and the
 #: files that they read.

@@ -11,15 +11,18 @@ import os
 import re
 import select
 import signal
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
-lazy import termios
-lazy import tty
 
 from pistage.background import running, wait_at_most
 from pistage.cli.screen import stdio, terminal, windows_console
 from pistage.platforms import IS_WINDOWS, signals_named
+
+if sys.platform != "win32":
+    lazy import termios
+    lazy import tty
 
 if TYPE_CHECKING:
     from pistage.client import Client

@@ -256,6 +256,7 @@ async def _run_tree_locally(
 
     `top` is the root of the working tree. With `must_ask`, the user must first confirm deployments and use of secrets.
     """
+    _load_screen()  # before a run starts, so that Ctrl-C can cancel it at once
     open_paths = [one["source"] for one in option_keys.get("mounts", ())]
     exit_codes = {}
     lacks_secrets = False

@@ -11,6 +11,7 @@ from enum import StrEnum, auto
 from typing import Annotated, Final
 
 from pistage.core.field_versions import Since
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 
@@ -150,7 +151,7 @@ def check_project_name(name: str) -> None:
     if not _PROJECT_NAME.fullmatch(name):
         raise PistageError(
             Code.INVALID,
-            f"{name[:70]!r} is not a valid project name",
+            f"{stable_repr(name[:70])} is not a valid project name",
             hint="use up to 50 lower-case letters, digits, _ and -, and start with a letter or a digit",
         )
 
@@ -166,10 +167,10 @@ def check_user_name(name: str) -> None:
     Only lowercase ASCII is allowed, to prevent lookalikes.
     """
     if name in RESERVED_NAMES:
-        raise PistageError(Code.INVALID, f"the name {name!r} is reserved", hint="choose another")
+        raise PistageError(Code.INVALID, f"the name {stable_repr(name)} is reserved", hint="choose another")
     if not _USER_NAME.fullmatch(name):
         raise PistageError(
             Code.INVALID,
-            f"{name[:70]!r} cannot be the name of a user",
+            f"{stable_repr(name[:70])} cannot be the name of a user",
             hint="use up to 64 lower-case letters, digits and . _ @ -, and start with a letter or a digit",
         )

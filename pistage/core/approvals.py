@@ -17,6 +17,7 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.access import CLUSTER, DEFAULT_PROJECT, LOCAL, Account, Role, UserKind, check_user_name
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen
@@ -197,7 +198,7 @@ def describe_secret_requirement(secret: str, approved_by: Sequence[str]) -> str:
 def describe_demander(key: str) -> str:
     """Name the secret or environment that a key of `demands` stands for."""
     kind = "environment" if key.startswith(ENVIRONMENT) else "secret"
-    return f"the {kind} {key.removeprefix(ENVIRONMENT)!r}"
+    return f"the {kind} {stable_repr(key.removeprefix(ENVIRONMENT))}"
 
 
 def _stored_demand_text(key: str, approved_by: Sequence[str]) -> str:
@@ -209,7 +210,9 @@ def _stored_demand_text(key: str, approved_by: Sequence[str]) -> str:
     if key.startswith(ENVIRONMENT):
         whom = f"{_one_of(approved_by)}, excluding users who started the run"
         return f"{describe_demander(key)} requires approval by {whom}"
-    return f"the secret {key!r} demands an approval by {_one_of(approved_by)}, other than who started the run"
+    return (
+        f"the secret {stable_repr(key)} demands an approval by {_one_of(approved_by)}, other than who started the run"
+    )
 
 
 def waiting_text(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, has_people: bool) -> str:

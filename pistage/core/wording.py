@@ -18,6 +18,7 @@ from string import Formatter, digits
 from typing import Any, Final, overload
 
 from pistage.core.reasons import Reason, ReasonCode
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: Pairs of a stored template and its displayed form. The first match wins. `_PLACEHOLDERS` defines the placeholders.
@@ -368,7 +369,7 @@ def is_unknown_key(error: PistageError, key: str) -> bool:
 
 def is_unknown_secret(error: PistageError, name: str) -> bool:
     """Return whether a master has no secret `name`."""
-    return error.message == f"no secret {name!r}"
+    return error.message == f"no secret {stable_repr(name)}"
 
 
 def actor_name(name: str) -> str:

@@ -6,6 +6,7 @@ from pistage.core import commands as c
 from pistage.core.machine import meta
 from pistage.core.machine.masters import has_allow_list
 from pistage.core.machine.outcome import Transaction
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 _NEWEST = "SELECT version, sha256 FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 1"
@@ -59,7 +60,9 @@ def accept(tx: Transaction, command: c.AcceptAction) -> dict[str, object]:
         raise _not_registered(command.name)
     version, sha256 = newest
     if sha256 != command.sha256:
-        message = f"the newest version of the action {command.name!r}, {version}, has another text than this one"
+        message = (
+            f"the newest version of the action {stable_repr(command.name)}, {version}, has another text than this one"
+        )
         raise PistageError(Code.CONFLICT, message, hint="review the newest version, and accept that one")
     tx.db.execute(_ACCEPT, (command.project, command.name, version))
     return {"version": version}
@@ -75,4 +78,4 @@ def delete(tx: Transaction, command: c.DeleteAction) -> dict[str, object]:
 
 
 def _not_registered(name: str) -> PistageError:
-    return PistageError(Code.NOT_FOUND, f"no registered action {name!r}", hint="see pistage action ls")
+    return PistageError(Code.NOT_FOUND, f"no registered action {stable_repr(name)}", hint="see pistage action ls")

@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from pistage.core import commands as c
 from pistage.core.notices import redacted_url
+from pistage.core.values.stable_unicode import mask_unassigned
 
 #: Setting values, keyed by their names in an audit log entry.
 Settings = dict[str, Any]
@@ -191,7 +192,8 @@ def detail_of(value: Any) -> str | int | bool:
         return value
     if isinstance(value, list) and value and all(isinstance(one, str) for one in value):
         value = ",".join(value)
-    text = value if isinstance(value, str) and value.isprintable() else json.dumps(value, separators=(",", ":"))
+    is_printable = isinstance(value, str) and mask_unassigned(value).isprintable()
+    text = value if is_printable else json.dumps(value, separators=(",", ":"))
     return text if len(text) <= _CHARS_MAX else text[: _CHARS_MAX - 1] + "…"
 
 

@@ -11,6 +11,7 @@ from typing import Final
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.machine.outcome import Transaction
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: For each kind of resource, the query that finds one by its key. The last part of the key is the name.
@@ -68,7 +69,7 @@ def already_exists(noun: str, name: str) -> PistageError:
     """Return the refusal of a create-only request, such as "the queue 'gpu' already exists"."""
     return PistageError(
         Code.CONFLICT,
-        f"the {noun} {name!r} already exists, and was not changed",
+        f"the {noun} {stable_repr(name)} already exists, and was not changed",
         hint="choose another name, or change or remove the existing one",
     )
 

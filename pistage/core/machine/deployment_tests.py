@@ -34,6 +34,7 @@ from pistage.core.plans.dependents import all_needs_of, dependents_of
 from pistage.core.plans.deployment_tests import tests_of
 from pistage.core.plans.plan import When
 from pistage.core.repositories.environments import DeploymentState
+from pistage.core.values.stable_unicode import stable_repr
 
 #: The reason for cancelling a test of a new run, if the run does not repeat the deployment.
 ALREADY_REPLACED: Final = "superseded: the deployment that this task tests has been replaced; start a new run"
@@ -181,4 +182,4 @@ def note_progress(tx: Transaction, run_id: str) -> None:
 
 def superseded_text(environment: str, by: str) -> str:
     """Explain why a test was cancelled."""
-    return f"superseded in {environment!r} by {by}, so this task cannot test its own deployment"
+    return f"superseded in {stable_repr(environment)} by {by}, so this task cannot test its own deployment"

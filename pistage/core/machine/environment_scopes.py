@@ -27,6 +27,7 @@ from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.repositories.environments import SHARED, SUBMITTED, EnvironmentRule, select_scope
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: SQL conditions for the rows of `environment` and `deployment` that belong to the `EnvironmentKey` in ?1 to ?3.
@@ -174,13 +175,15 @@ def _preferred_scope(repository: str | None, current_scope: str, scopes: Sequenc
 def _scope_to_share(name: str, scopes: Sequence[str], repositories: Sequence[str]) -> str:
     """Return the current scope of the environment that is to become shared, or raise PistageError `conflict`."""
     if SHARED not in scopes and len(scopes) > 1:
-        message = f"{name!r} cannot be shared, because {scopes[0]} and {scopes[1]} each have their own"
+        message = f"{stable_repr(name)} cannot be shared, because {scopes[0]} and {scopes[1]} each have their own"
         hint = f"keep one, and remove the others: pistage environment rm {shlex.quote(name)} --repo REPOSITORY"
         raise PistageError(Code.CONFLICT, message, hint=hint)
     source = scopes[0] if scopes else SHARED
     if repositories and source not in {SHARED, SUBMITTED, *repositories}:
         hint = f"add it with --repo, choose another name, or remove it: pistage environment rm {shlex.quote(name)}"
-        raise PistageError(Code.CONFLICT, f"{name!r} belongs to {source}, which the rule leaves out", hint=hint)
+        raise PistageError(
+            Code.CONFLICT, f"{stable_repr(name)} belongs to {source}, which the rule leaves out", hint=hint
+        )
     return source
 
 

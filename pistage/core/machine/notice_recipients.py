@@ -26,6 +26,7 @@ from pistage.core.notices import (
     Receiver,
     occasions_of,
 )
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.value import Frozen, replace
 
 # ?1 is the id of a run or of a schedule. If its owner created it with an API token that other users had made for them,
@@ -110,7 +111,9 @@ def _subscribers(pipeline: str, about: NoticeSubject, receivers: Mapping[str, Re
             continue
         named_in_file.add(notify.to)
         is_missing = bool(notify.to) and receiver is None
-        yield NoticeRecipient(notify.to or None, number, f"there is no receiver {notify.to!r}" if is_missing else "")
+        yield NoticeRecipient(
+            notify.to or None, number, f"there is no receiver {stable_repr(notify.to)}" if is_missing else ""
+        )
     names = {pipeline, about.short_name or pipeline}
     for name, receiver in receivers.items():
         if name in named_in_file:

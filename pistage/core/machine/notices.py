@@ -40,6 +40,7 @@ from pistage.core.notices import (
 )
 from pistage.core.plans.secrets import SECRET_OF_RECEIVER, SecretRule
 from pistage.core.reasons import Reason
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -147,7 +148,9 @@ def delete(tx: Transaction, command: c.DeleteReceiver) -> dict[str, object]:
     """Delete a notification channel and abandon its pending notifications."""
     key = (command.project, command.name)
     if not tx.db.execute("DELETE FROM receiver WHERE project = ? AND name = ?", key).rowcount:
-        raise PistageError(Code.NOT_FOUND, f"no receiver {command.name!r}", hint="see pistage notification ls")
+        raise PistageError(
+            Code.NOT_FOUND, f"no receiver {stable_repr(command.name)}", hint="see pistage notification ls"
+        )
     secrets.delete(tx, command.project, SECRET_OF_RECEIVER + command.name)
     give_up_waiting(tx, *key, _REMOVED)
     failing_notices.clear(tx, *key)

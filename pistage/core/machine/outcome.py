@@ -12,6 +12,7 @@ from pistage.core.changes import Change, TaskId
 from pistage.core.commands import AuditEntry
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.model import HoldOutcome
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import PistageError
 from pistage.value import Frozen, field
 
@@ -140,7 +141,7 @@ class TaskKey(Frozen, kw_only=False):
         return self.run_id, self.position
 
     def __str__(self) -> str:
-        return f"task {self.name!r} of run {self.run_id}"
+        return f"task {stable_repr(self.name)} of run {self.run_id}"
 
 
 class Transaction:

@@ -31,6 +31,7 @@ from pistage.core.plans.secrets import (
 )
 from pistage.core.quotas import Quota
 from pistage.core.retention import REMOVALS_MAX
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: How long a project's removal is remembered. This is much longer than any request stays in flight.
@@ -98,7 +99,9 @@ def refuse_if_removed(tx: Transaction, command: c.Command) -> None:
     for name in _projects_in(command):
         since = tx.at - _REMOVAL_KNOWN_MS
         if tx.db.execute("SELECT 1 FROM removed_project WHERE name = ? AND at > ?", (name, since)).fetchone():
-            raise PistageError(Code.NOT_FOUND, f"project {name!r} was removed", hint="see `pistage project ls`")
+            raise PistageError(
+                Code.NOT_FOUND, f"project {stable_repr(name)} was removed", hint="see `pistage project ls`"
+            )
 
 
 def _projects_in(command: c.Command) -> Iterable[str]:
@@ -144,7 +147,9 @@ def _remove(tx: Transaction, command: c.RemoveProject) -> dict[str, object]:
     if name == DEFAULT_PROJECT:
         raise PistageError(Code.CONFLICT, f"project {name} cannot be removed", hint="every cluster has it")
     if tx.db.execute("SELECT 1 FROM project WHERE name = ?", (name,)).fetchone() is None:
-        raise PistageError(Code.NOT_FOUND, f"no project {name[:50]!r}", hint="`pistage project ls` lists them")
+        raise PistageError(
+            Code.NOT_FOUND, f"no project {stable_repr(name[:50])}", hint="`pistage project ls` lists them"
+        )
     if count := tx.db.execute(_UNFINISHED, (name,)).fetchone()[0]:
         raise PistageError(
             Code.CONFLICT,

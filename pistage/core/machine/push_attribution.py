@@ -26,6 +26,7 @@ from pistage.core.machine.access.linked_accounts import users_of
 from pistage.core.machine.masters import command_version
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, GitFacts, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Causes, ForgeAccount, RefSpan
+from pistage.core.values.stable_unicode import mask_unassigned
 from pistage.value import Mutable, replace
 
 #: Selects the login that last pushed, given a repository id, a ref, its new commit, and its former commit or NULL.
@@ -186,7 +187,7 @@ def trace_causes(db: sqlite3.Connection, causes: Causes) -> Causes:
 def has_service_account(db: sqlite3.Connection, forge_url: str, accounts: Collection[ForgeAccount]) -> bool:
     """Return whether one of the Git provider accounts is a bot, or may belong to a Pistage service account."""
     do_masters_know_bots = command_version(db) >= versions.POSITIVE_ANSWERS_SINCE
-    if do_masters_know_bots and any(_BOT_LOGIN.fullmatch(one.login) for one in accounts):
+    if do_masters_know_bots and any(_BOT_LOGIN.fullmatch(mask_unassigned(one.login)) for one in accounts):
         return True
     users = (user for one in accounts for user in users_of(db, forge_url=forge_url, account_id=one.id, login=one.login))
     return any(db.execute(_IS_SERVICE, (user,)).fetchone() for user in users)

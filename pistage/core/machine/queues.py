@@ -6,6 +6,7 @@ from pistage.core import commands as c
 from pistage.core.changes import QueueChanged, QueueSettings
 from pistage.core.machine.masters import has_allow_list
 from pistage.core.machine.outcome import Transaction
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 # ?1 to ?5 are the new values of the five listed columns. If ?5 is NULL, an existing queue keeps its `allows_untrusted`,
@@ -37,7 +38,7 @@ def _delete(tx: Transaction, command: c.DeleteQueue) -> dict[str, object]:
     """Reset a queue to its defaults. Its runs stay."""
     if tx.db.execute("DELETE FROM queue WHERE name = ?", (command.name,)).rowcount == 0:
         raise PistageError(
-            Code.NOT_FOUND, f"nothing was said about a queue {command.name!r}", hint="see pistage queue ls"
+            Code.NOT_FOUND, f"nothing was said about a queue {stable_repr(command.name)}", hint="see pistage queue ls"
         )
     tx.changes.append(QueueChanged(QueueSettings(name=command.name)))
     return {}

@@ -21,6 +21,7 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.secret_values import IS_VALUE_OF, can_coexist
 from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.plans.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule, name_of_value
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 _PUT: Final = """
@@ -53,7 +54,9 @@ def carry_out(
             _put_secret(tx, command)
         case c.DeleteSecret():
             if not delete(tx, command.project, command.name):
-                raise PistageError(Code.NOT_FOUND, f"no secret {command.name!r}", hint="see pistage secret ls")
+                raise PistageError(
+                    Code.NOT_FOUND, f"no secret {stable_repr(command.name)}", hint="see pistage secret ls"
+                )
         case c.SealAnew():
             _add_key(tx, command.new_key)
             for one in command.secrets:
@@ -84,7 +87,9 @@ def put(tx: Transaction, secret: SealedSecret, rule: SecretRule, owner: str, new
     # After a backup is restored, versions continue above `counted_from`, since lower ones may have been used already.
     next_version = max(stored_version, meta.counted_from(tx.db)) + 1
     if secret.version != next_version:
-        raise PistageError(Code.CONFLICT, f"the secret {secret.name!r} was changed just now", hint="try again")
+        raise PistageError(
+            Code.CONFLICT, f"the secret {stable_repr(secret.name)} was changed just now", hint="try again"
+        )
     if known is None:
         _LIMIT.refuse_unless_room(tx, secret.project, most=limits.SECRETS_MAX)
     tx.db.execute(_PUT, _row_of(secret, rule, owner, tx.at))
@@ -116,7 +121,7 @@ def _refuse_unless_new(tx: Transaction, secret: SealedSecret, rule: SecretRule) 
     for key, stored in tx.db.execute(_VALUES, (secret.project, name)).fetchall():
         other = codec.from_json_or_none(SecretRule, stored) or SecretRule()
         if key == secret.name or not can_coexist(rule, other):
-            raise PistageError(Code.CONFLICT, f"the secret {name!r} was changed just now", hint="try again")
+            raise PistageError(Code.CONFLICT, f"the secret {stable_repr(name)} was changed just now", hint="try again")
 
 
 def _set(tx: Transaction, command: c.PutSecret) -> None:

@@ -7,6 +7,8 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
+from pistage.core.values.stable_unicode import stable_casefold
+
 # Selects the scopes of the other repositories that have a Git provider (`forge`) and the same URL as the given one.
 #
 # Git providers ignore the case of paths. The query uses NOCASE rather than lower(), whose result depends on whether
@@ -35,9 +37,9 @@ def assign(db: sqlite3.Connection, repository_id: str) -> None:
     project, name, current_scope = db.execute(
         "SELECT project, name, status_scope FROM repository WHERE id = ?", (repository_id,)
     ).fetchone()
-    taken = {scope.casefold() for (scope,) in db.execute(_OTHERS, (repository_id,))}
+    taken = {stable_casefold(scope) for (scope,) in db.execute(_OTHERS, (repository_id,))}
     candidates = (current_scope, project, f"{project}/{name}")
-    free = [candidate for candidate in candidates if candidate.casefold() not in taken]
+    free = [candidate for candidate in candidates if stable_casefold(candidate) not in taken]
     scope = free[0] if free else repository_id
     db.execute("UPDATE repository SET status_scope = ? WHERE id = ?", (scope, repository_id))
 

@@ -10,6 +10,7 @@ from pistage.core.machine.access.rows import known_by_column
 from pistage.core.machine.changed_subjects import Subject
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.triggers import schedules
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: For each kind of object: its table, and the column that holds the object's name.
@@ -45,7 +46,7 @@ def hand_over(
     table, name_column = _PLACES[kind]
     row = tx.db.execute(f"SELECT id FROM {table} WHERE project = ? AND {name_column} = ?", (project, name)).fetchone()
     if row is None:
-        raise PistageError(Code.NOT_FOUND, f"no {table.replace('_', ' ')} {name[:100]!r}")
+        raise PistageError(Code.NOT_FOUND, f"no {table.replace('_', ' ')} {stable_repr(name[:100])}")
     (object_id,) = row
     if kind is DependentKind.REPOSITORY:
         schedules.hand_over(tx, object_id, owner)
@@ -60,5 +61,5 @@ def hand_over(
 def _refuse_if_of_repository(tx: Transaction, project: str, name: str) -> None:
     if row := tx.db.execute(_REPOSITORY_OF_SCHEDULE, (project, name)).fetchone():
         (repository,) = row
-        message = f"the schedule {name!r} belongs to the repository {repository!r}"
+        message = f"the schedule {stable_repr(name)} belongs to the repository {stable_repr(repository)}"
         raise PistageError(Code.CONFLICT, message, hint="take over the repository instead")

@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from pistage.core.runtimes import PullPolicy
+from pistage.core.values.stable_unicode import stable_lower
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ def registry_of(image: str) -> str:
     host, slash, _ = image.partition("/")
     if not slash or not _is_host(host):
         return DOCKER_HUB
-    host = host.lower()
+    host = stable_lower(host)
     return DOCKER_HUB if host in _NAMES_OF_DOCKER_HUB else host
 
 
@@ -127,4 +128,4 @@ def _is_port_or_absent(digits: str | None) -> bool:
 
 def _is_host(first: str) -> bool:
     """Return whether the first component of an image name is a host rather than a Docker Hub namespace."""
-    return first == "localhost" or "." in first or ":" in first or first != first.lower()
+    return first == "localhost" or "." in first or ":" in first or first != stable_lower(first)

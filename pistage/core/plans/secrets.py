@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 from pistage.core import codec
 from pistage.core.field_versions import Since
 from pistage.core.plans.plan import PROVIDER_TOKEN, Constraint, StepSecret, Task
+from pistage.core.values.stable_unicode import mask_unassigned
 from pistage.value import Frozen, Hidden
 
 #: The pattern for the secret names that users can choose.
@@ -108,7 +109,8 @@ def stored_name_of(name: str) -> str:
 
 def name_of_value(key: str) -> str:
     """Return the name of the secret that has a value under the storage key `key`, which is NAME or NAME#NUMBER."""
-    return re.sub(r"#\d+$", "", key)
+    number = re.search(r"#\d+$", mask_unassigned(key))
+    return key if number is None else key[: number.start()] + key[number.end() :]
 
 
 def permissions_in(name: str) -> dict[str, str]:

@@ -21,6 +21,7 @@ from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.lines import short_line
 from pistage.core.values.parameters import loads
+from pistage.core.values.stable_unicode import mask_unassigned
 from pistage.value import replace
 
 #: The fields that a job takes from its matrix task instead of its variant. They are either the same for all jobs, or
@@ -65,7 +66,8 @@ def with_each_task(plan: Plan, change: Callable[[Task], Task]) -> Plan:
 
 def step_name_for(name: str, values: object) -> str:
     """Insert a job's matrix `values` into a step's name. A name is no template, so other braces stay as written."""
-    if not isinstance(values, Mapping) or not MATRIX_VALUE.search(name):
+    masked_name = mask_unassigned(name)  # the state machine stores the result
+    if not isinstance(values, Mapping) or not MATRIX_VALUE.search(masked_name):
         return name
     texts = texts_of(values)
 
@@ -73,4 +75,5 @@ def step_name_for(name: str, values: object) -> str:
         flattened_name = "_".join(filter(None, found.groups()))  # `.matrix.os.cc` becomes `os_cc`, as in `texts_of`
         return texts.get(flattened_name, found[0])
 
-    return short_line(MATRIX_VALUE.sub(inserted, name), limits.NAME_CHARS_MAX) or name
+    completed = mask_unassigned(MATRIX_VALUE.sub(inserted, masked_name))
+    return short_line(completed, limits.NAME_CHARS_MAX) or name

@@ -9,6 +9,7 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.repositories.settings import ForgeKind
+from pistage.core.values.stable_unicode import stable_lower
 from pistage.errors import Code, PistageError
 
 # The scheme, a host name or a bracketed IPv6 address, an optional port and an optional path.
@@ -70,7 +71,7 @@ def matches_pattern(path: str, pattern: str) -> bool:
 
 def has_same_owner(path: str, other: str) -> bool:
     """Return whether two paths at a Git provider are in the same account, or on GitLab in the same subgroup."""
-    return path.rpartition("/")[0].lower() == other.rpartition("/")[0].lower()
+    return stable_lower(path.rpartition("/")[0]) == stable_lower(other.rpartition("/")[0])
 
 
 def check_name(name: str, what: str, *, has_slashes: bool = False) -> None:

@@ -29,6 +29,7 @@ from pistage.core.plans.calls import calls_around, tasks_within
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.plan import When
 from pistage.core.reasons import Reason, ReasonCode
+from pistage.core.values.stable_unicode import stable_repr
 
 #: A wildcard in `run.failed_before`: any task may have failed, for example in a run that was removed.
 ANY_TASK: Final = "*"
@@ -102,7 +103,7 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
 
     skipped_failure = _first_skipped_failure(tasks, counted, failed_before, gates)
     if skipped_failure is not None:
-        return State.FAILED, f"task {skipped_failure.name!r} has not passed in an earlier run"
+        return State.FAILED, f"task {stable_repr(skipped_failure.name)} has not passed in an earlier run"
 
     # A commit must not pass just because all of its tasks wait for approval, so a task outside the gates must have
     # passed. That is not required if the only ignored tasks are superseded deployments.

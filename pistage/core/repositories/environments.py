@@ -13,6 +13,7 @@ from typing import Annotated, Final
 from pistage.core import limits
 from pistage.core.field_versions import Since
 from pistage.core.repositories.ref_rules import is_among, refs_text
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
@@ -130,11 +131,11 @@ def select_scope(name: str, scopes: Sequence[str], repository: str = "") -> str:
         if scope in scopes:
             return scope
     if repository or not scopes:
-        message = f"no environment {name!r}"
+        message = f"no environment {stable_repr(name)}"
         if repository:
             message += f" of {repository[:200]}"
         raise PistageError(Code.NOT_FOUND, message, hint="pistage environment ls lists them")
     if len(scopes) > 1:
-        message = f"several repositories have an environment {name!r}, such as {scopes[0]} and {scopes[1]}"
+        message = f"several repositories have an environment {stable_repr(name)}, such as {scopes[0]} and {scopes[1]}"
         raise PistageError(Code.CONFLICT, message, hint="select one with --repo, or with ?repository= in the API")
     return scopes[0]

@@ -11,6 +11,7 @@ from typing import Final
 from pistage.core.paths.selection import matches_in_full
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.repositories.settings import Repository
+from pistage.core.values.stable_unicode import stable_casefold
 from pistage.value import Frozen, replace
 
 #: Dependabot and Renovate push package versions that no one has reviewed. The separator after their name is
@@ -42,7 +43,7 @@ class UntrustedRules(Frozen):
         branches, authors = (BOT_BRANCHES, BOT_AUTHORS) if is_strict else ((), ())
         return UntrustedRules(
             branches=(*settings.untrusted_branches, *branches),
-            authors=frozenset(login.casefold() for login in (*settings.untrusted_authors, *authors)),
+            authors=frozenset(stable_casefold(login) for login in (*settings.untrusted_authors, *authors)),
             needs_sender=bool(settings.untrusted_authors),
         )
 
@@ -66,12 +67,12 @@ class UntrustedRules(Frozen):
 
     def covers(self, request: PullRequest) -> bool:
         """Return whether the branch or the author of a pull request is untrusted."""
-        return request.author.casefold() in self.authors or self._covers_branch(request.branch)
+        return stable_casefold(request.author) in self.authors or self._covers_branch(request.branch)
 
     def _covers_pusher(self, login: str) -> bool:
         if not login:  # it is unknown who pushed
             return self.needs_sender
-        return login.casefold() in self.authors
+        return stable_casefold(login) in self.authors
 
     def _covers_branch(self, branch: str) -> bool:
         return bool(branch and self.branches) and matches_in_full(self.branches, branch)

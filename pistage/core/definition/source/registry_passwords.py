@@ -13,6 +13,7 @@ from pistage.core.definition.document.declaration import NOTE
 from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_GIVEN
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, UnreadableError, is_null, text_values
+from pistage.core.values.stable_unicode import mask_unassigned
 
 _MASK: Final = "***"
 _KEY: Final = re.compile("auth_?config", re.IGNORECASE)
@@ -36,7 +37,7 @@ _HEAD_OF_BLOCK: Final = re.compile(r"[|>][^\r\n]*")
 
 def has_passwords(text: str) -> bool:
     """Return whether the source may contain a plaintext registry password."""
-    return _KEY.search(text) is not None and _PLAIN.search(text) is not None
+    return _KEY.search(text) is not None and _PLAIN.search(mask_unassigned(text)) is not None
 
 
 def without_passwords(text: str, name_of: Callable[[str], str]) -> str:

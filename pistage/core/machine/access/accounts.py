@@ -22,6 +22,7 @@ from pistage.core.machine import meta
 from pistage.core.machine.access import group_expiry, owners, project_isolation, rows
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import AccessChange, Transaction
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: The `owner` recorded for single sign-on users and their group-based roles. It is not a valid user name.
@@ -64,7 +65,9 @@ def carry_out(tx: Transaction, command: c.AccountCommand) -> dict[str, object]:
             return {"ends_at": _create_token(tx, command)}
         case c.RevokeToken():
             if not rows.remove_tokens(tx, "id = ?", (command.id,)):
-                raise PistageError(Code.NOT_FOUND, f"no token {command.id!r}", hint="`pistage token ls` lists them")
+                raise PistageError(
+                    Code.NOT_FOUND, f"no token {stable_repr(command.id)}", hint="`pistage token ls` lists them"
+                )
         case c.RefreshTokens():
             for digest in command.used:
                 tx.db.execute("UPDATE token SET used_at = ? WHERE digest = ?", (tx.at, digest))
@@ -91,7 +94,9 @@ def require_account(tx: Transaction, name: str) -> Account:
 def no_user(name: str) -> PistageError:
     """Return the error for an unknown user name."""
     return PistageError(
-        Code.NOT_FOUND, f"no user {name[:70]!r}", hint="a cluster administrator can run pistage user add NAME"
+        Code.NOT_FOUND,
+        f"no user {stable_repr(name[:70])}",
+        hint="a cluster administrator can run pistage user add NAME",
     )
 
 
@@ -134,11 +139,14 @@ def claim_name(tx: Transaction, name: str) -> None:
     """
     if rows.account_of(tx.db, name) is not None:
         hint = "choose another name; `pistage user invite` and `pistage user set` are for a user who exists"
-        raise PistageError(Code.CONFLICT, f"there is a user {name!r} already; nothing was changed", hint=hint)
+        raise PistageError(
+            Code.CONFLICT, f"there is a user {stable_repr(name)} already; nothing was changed", hint=hint
+        )
     # `former_user.user` is the current name of a renamed user, '' once that user is removed, and NULL without a rename.
     row = tx.db.execute("SELECT user FROM former_user WHERE name = ? AND user IS NOT NULL", (name,)).fetchone()
     if row:
-        message = f"{name!r} was the name of {row[0] or 'a removed user'} before a rename, and is given to nobody else"
+        holder = row[0] or "a removed user"
+        message = f"{stable_repr(name)} was the name of {holder} before a rename, and is given to nobody else"
         raise PistageError(Code.CONFLICT, message, hint="choose another name: pipeline files may still use this one")
     _remove_logins(tx, name)  # a session may have been created while an earlier user with this name was being removed
     if command_version(tx.db) >= versions.OFFBOARDING_SINCE:
@@ -161,7 +169,7 @@ def set_subject(tx: Transaction, name: str, subject: str) -> None:
     Raise PistageError `conflict` if another user already has that identifier.
     """
     if other := tx.db.execute("SELECT name FROM user WHERE subject = ? AND name != ?", (subject, name)).fetchone():
-        message = f"this subject is the user {other[0]!r} already"
+        message = f"this subject is the user {stable_repr(other[0])} already"
         raise PistageError(Code.CONFLICT, message, hint=f"to give a role: pistage member add {other[0]} --role ROLE")
     # `is_own_subject` is 1 only if users have added single sign-on to their account themselves.
     tx.db.execute("UPDATE user SET subject = ?, is_own_subject = 0 WHERE name = ?", (subject, name))
@@ -201,7 +209,7 @@ def _remove_logins(tx: Transaction, name: str) -> None:
 def _remove_member(tx: Transaction, command: c.RemoveMember) -> None:
     key = (command.user, command.project)
     if not tx.db.execute("DELETE FROM member WHERE user = ? AND project = ? AND is_by_group = 0", key).rowcount:
-        message = f"{command.user[:70]!r} is no member of {command.project!r}"
+        message = f"{stable_repr(command.user[:70])} is no member of {stable_repr(command.project)}"
         raise PistageError(Code.NOT_FOUND, message, hint="`pistage member ls` lists them")
     rows.announce_account(tx, command.user)
 
@@ -215,7 +223,7 @@ def _create_token(tx: Transaction, command: c.CreateToken) -> int:
             Code.CONFLICT, message, hint="revoke it and create another", details={"token_id": command.id}
         )
     if tx.db.execute("SELECT COUNT(*) FROM token WHERE user = ?", (user,)).fetchone()[0] >= limits.USER_TOKENS_MAX:
-        message = f"{user!r} has {limits.USER_TOKENS_MAX:,} tokens already"
+        message = f"{stable_repr(user)} has {limits.USER_TOKENS_MAX:,} tokens already"
         raise PistageError(Code.CONFLICT, message, hint="revoke some: pistage token rm ID")
     if tx.db.execute("SELECT 1 FROM token WHERE digest = ? OR id = ?", (command.digest, command.id)).fetchone():
         raise PistageError(Code.CONFLICT, "there is such a token already", hint="try again")

@@ -19,6 +19,7 @@ from pistage.core import limits
 from pistage.core.access import UserKind
 from pistage.core.machine.access import accounts, rows
 from pistage.core.machine.outcome import Transaction
+from pistage.core.values.stable_unicode import stable_lower
 from pistage.errors import Code, PistageError
 from pistage.remedies import RemedyCode
 
@@ -99,7 +100,12 @@ def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | 
     """
     place = place_of(forge_url)
     known_id = str(account_id or "")
-    parameters = {"place": place, "id": known_id, "subject": f"{place} {known_id}".lower(), "login": login.lower()}
+    parameters = {
+        "place": place,
+        "id": known_id,
+        "subject": stable_lower(f"{place} {known_id}"),
+        "login": stable_lower(login),
+    }
     return frozenset(name for (name,) in db.execute(_POSSIBLE_OWNERS, parameters))
 
 
@@ -108,7 +114,7 @@ def owners_of(db: sqlite3.Connection, *, forge_url: str, account_id: str, login:
 
     This is narrower than `users_of`, because similar names, former names and the logins in self links do not count.
     """
-    parameters = {"place": place_of(forge_url), "login": login.lower()}
+    parameters = {"place": place_of(forge_url), "login": stable_lower(login)}
     by_login = {name for (name,) in db.execute(_HAS_LOGIN, parameters)} if login else set()
     by_id = users_of(db, forge_url=forge_url, account_id=account_id, login="")  # without a login, only the id matches
     return by_id | by_login
@@ -120,7 +126,7 @@ def has_other_account(db: sqlite3.Connection, user: str, *, forge_url: str, acco
     In that case the account must not be attributed to the user, even if its login matches the user's name. Self links
     do not count as other accounts, because the user may have linked a spare one.
     """
-    parameters = (place_of(forge_url), account_id, login.lower(), json.dumps([user]))
+    parameters = (place_of(forge_url), account_id, stable_lower(login), json.dumps([user]))
     return db.execute(WITH_OTHER_ACCOUNT, parameters).fetchone() is not None
 
 
@@ -145,7 +151,7 @@ def login_not_chosen(user: str) -> PistageError:
 
 def provider_of(url: str) -> str:
     """Normalize the URL of a Git provider or single sign-on issuer to the form stored in `linked_account`."""
-    return url.lower().rstrip("/")
+    return stable_lower(url).rstrip("/")
 
 
 def link(tx: Transaction, command: c.LinkAccount) -> None:
@@ -170,7 +176,7 @@ def note(tx: Transaction, user: str, provider: str, account_id: str, login: str,
     Raise PistageError `conflict` if the user has too many links. Evicting old links would be unsafe: a user could then
     hide one of their accounts by logging in under many new names.
     """
-    tx.db.execute(_LINK, (user, provider_of(provider), account_id, login.lower(), is_self, tx.at))
+    tx.db.execute(_LINK, (user, provider_of(provider), account_id, stable_lower(login), is_self, tx.at))
     count = tx.db.execute("SELECT COUNT(*) FROM linked_account WHERE user = ?", (user,)).fetchone()[0]
     if count > limits.USER_LINKS_MAX:
         message = f"{user} has {limits.USER_LINKS_MAX} linked accounts and logins already"
@@ -193,7 +199,7 @@ def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
         if command.account_id == subject_id:
             _remove_subject(tx, name)
         return
-    removed = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).fetchall()
+    removed = tx.db.execute(_UNLINK, (name, provider, command.account_id, stable_lower(command.login))).fetchall()
     # Removing one self link removes the account's other self links, and also ends the ability to log in with it.
     # Otherwise the next sign-on would link the account again without `is_self`, and so with more trust than before.
     self_linked_ids = sorted({account_id for account_id, is_self in removed if is_self})

@@ -10,6 +10,7 @@ from pistage.core.commands import versions
 from pistage.core.machine.access import accounts, forge_logins, group_expiry, linked_accounts, renames, rows
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 
@@ -71,7 +72,7 @@ def _add(tx: Transaction, command: c.SyncSsoUser) -> str:
     is_legacy_cluster = command_version(tx.db) < versions.LINKED_ACCOUNTS_SINCE
     name = _numbered(tx, command.name) if is_legacy_cluster else command.name
     if rows.is_name_of_user(tx.db, name):
-        raise PistageError(Code.CONFLICT, f"the name {name!r} was taken a moment ago", hint="log in again")
+        raise PistageError(Code.CONFLICT, f"the name {stable_repr(name)} was taken a moment ago", hint="log in again")
     accounts.add_user(
         tx, c.AddUser(name=name, user_kind=UserKind.SSO, subject=command.subject, owner=accounts.SSO_OWNER)
     )

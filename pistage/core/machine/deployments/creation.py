@@ -22,6 +22,7 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.model import State
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.environments import DeploymentState
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: Columns of `deployment`, by name.
@@ -213,9 +214,9 @@ def _environment_to_roll_back(tx: Transaction, command: c.RetryRun, originals: l
 def _refuse_impossible_rollback(tx: Transaction, command: c.RetryRun, target: _Row) -> None:
     """Raise PistageError `conflict` unless a rollback can repeat `target`, which is `{}` if the run has no such row."""
     if target.get("state") != State.SUCCEEDED or target["is_retirement"]:
-        raise PistageError(Code.CONFLICT, f"that run has not deployed to {command.rolls_back!r}")
+        raise PistageError(Code.CONFLICT, f"that run has not deployed to {stable_repr(command.rolls_back)}")
     other = tx.db.execute(_OPEN_ROLLBACK, (command.retry_of, command.rolls_back, target["scope"])).fetchone()
     if other is not None:
         (other_title,) = other
-        message = f"{other_title} is already rolling back {command.rolls_back!r}"
+        message = f"{other_title} is already rolling back {stable_repr(command.rolls_back)}"
         raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")

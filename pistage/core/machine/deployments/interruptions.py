@@ -15,6 +15,7 @@ from pistage.core.machine import deployment_tests, environment_scopes
 from pistage.core.machine.deployments.conditions import WAITING
 from pistage.core.machine.meta import COMMAND_VERSION
 from pistage.core.machine.outcome import Transaction
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: Selects the deployments of the run ?1 that are being tested, or are running and have had an attempt. For a matrix, an
@@ -77,7 +78,9 @@ def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> No
     if row is not None:
         hint = "cancel that task, or stop the agent and wait until it is lost; then remove the agent"
         (environment,) = row
-        raise PistageError(Code.CONFLICT, f"agent {agent} may still be deploying to {environment!r}", hint=hint)
+        raise PistageError(
+            Code.CONFLICT, f"agent {agent} may still be deploying to {stable_repr(environment)}", hint=hint
+        )
 
 
 class _UnfinishedTask(NamedTuple):

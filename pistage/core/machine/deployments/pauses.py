@@ -29,6 +29,7 @@ from pistage.core.machine.deployments.conditions import IS_BY_PERSON, PAUSES, WA
 from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.repositories.environments import PauseKind
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 # A deployment is 'planned' until its task is ready. In the `WAITING` states, it lacks only its environment or approval.
@@ -132,7 +133,7 @@ def resume(tx: Transaction, command: c.ResumeEnvironment) -> None:
         if command.run_id:
             allowed_count = tx.db.execute(_LET_RUN_PASS, (*place, kind, command.run_id)).rowcount
             if not allowed_count:
-                message = f"that run has no deployment that waits for {command.name!r}"
+                message = f"that run has no deployment that waits for {stable_repr(command.name)}"
                 raise PistageError(Code.CONFLICT, message, hint="pistage environment show lists what waits")
         else:
             tx.db.execute(f"UPDATE environment SET {_END_PAUSE[kind]} WHERE {NAMED}", place)

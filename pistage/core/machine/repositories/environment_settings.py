@@ -25,6 +25,7 @@ from pistage.core.machine.environment_scopes import HERE, NAMED, EnvironmentKey
 from pistage.core.machine.outcome import Transaction
 from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.repositories.environments import SHARED, SUBMITTED, EnvironmentRule, PauseKind
+from pistage.core.values.stable_unicode import mask_unassigned, stable_casefold, stable_repr
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -106,7 +107,7 @@ def delete(tx: Transaction, command: c.DeleteEnvironment) -> None:
     """
     key = environment_scopes.find(tx.db, command.project, command.name, command.repository)
     if (row := tx.db.execute(_SELECT_RUN_USING, key).fetchone()) is not None:
-        message = f"{row[0]} is deploying to {command.name!r}, or waits for that"
+        message = f"{row[0]} is deploying to {stable_repr(command.name)}, or waits for that"
         raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")
     tx.db.execute(f"DELETE FROM environment WHERE {NAMED}", key)
     tx.db.execute(f"DELETE FROM deployment WHERE {HERE} AND {HAS_NO_RUN}", key)
@@ -133,7 +134,7 @@ def _exists(tx: Transaction, key: EnvironmentKey) -> bool:
 def _repository_id(tx: Transaction, project: str, name: str) -> str:
     row = tx.db.execute("SELECT id FROM repository WHERE project = ? AND name = ?", (project, name)).fetchone()
     if row is None:
-        raise PistageError(Code.NOT_FOUND, f"no repository {name!r}", hint="pistage repo ls lists them")
+        raise PistageError(Code.NOT_FOUND, f"no repository {stable_repr(name)}", hint="pistage repo ls lists them")
     repository_id: str = row[0]
     return repository_id
 
@@ -193,4 +194,4 @@ def _has_older_master(tx: Transaction) -> bool:
 
 
 def _without_case_and_punctuation(name: str) -> str:
-    return re.sub(r"[\W_]", "", name).casefold()
+    return stable_casefold(re.sub(r"[\W_]", "", mask_unassigned(name)))

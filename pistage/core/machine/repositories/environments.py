@@ -43,6 +43,7 @@ from pistage.core.plans.dependents import dependents_of
 from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.repositories.environments import DeploymentState, PauseKind
 from pistage.core.values.nodes import shortened
+from pistage.core.values.stable_unicode import stable_repr
 
 #: Counts the running runs. Each use appends conditions on `other`.
 _RUNNING: Final = "SELECT COUNT(*) FROM run AS other WHERE other.state = 'running'"
@@ -338,7 +339,7 @@ def _busy_reason(holder: DeploymentRecord) -> Reason:
 def _doubt_after_restore(own: DeploymentRecord, last: DeploymentRecord | None) -> str:
     new = "The backup has no deployment there (pistage cluster confirm --new-environments ends this question)"
     known = new if last is None else f"The last known deployment is {last.title}"
-    return f"The cluster was restored, so later deployments to {own.environment!r} are unknown. {known}."
+    return f"The cluster was restored, so later deployments to {stable_repr(own.environment)} are unknown. {known}."
 
 
 def _refuse(tx: Transaction, key: TaskKey, reason: Reason) -> None:

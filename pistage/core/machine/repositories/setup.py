@@ -26,6 +26,7 @@ from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.machine.triggers import schedules
 from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY, SecretRule
 from pistage.core.repositories.settings import Forge, Repository
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -262,7 +263,9 @@ def _change_repository(tx: Transaction, command: c.ChangeRepository) -> dict[str
     key = (command.project, command.name)
     known = tx.db.execute(_AT_FENCE, (*key, command.fence)).fetchone()
     if known is None:
-        raise PistageError(Code.CONFLICT, f"the repository {command.name!r} was changed just now", hint="try again")
+        raise PistageError(
+            Code.CONFLICT, f"the repository {stable_repr(command.name)} was changed just now", hint="try again"
+        )
     repository_id, owner, spec = known
     before = codec.from_json(Repository, spec)
     refuse_other_address(command.name, before, command.repository)
@@ -281,7 +284,7 @@ def refuse_other_address(name: str, known: Repository, new: Repository) -> None:
     The repository's secrets and caches would otherwise pass to whatever code is at the new URL.
     """
     if known.url != new.url:
-        message = f"there is a repository {name!r} already, at another address"
+        message = f"there is a repository {stable_repr(name)} already, at another address"
         hint = "give this one another name; if it is the same repository, add --move to keep its secrets and schedules"
         raise PistageError(Code.CONFLICT, message, hint=hint)
 
@@ -291,7 +294,7 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
     key = (command.project, command.name)
     known = tx.db.execute("SELECT id FROM repository WHERE project = ? AND name = ?", key).fetchone()
     if known is None:
-        raise PistageError(Code.NOT_FOUND, f"no repository {command.name!r}", hint="see pistage repo ls")
+        raise PistageError(Code.NOT_FOUND, f"no repository {stable_repr(command.name)}", hint="see pistage repo ls")
     (repository_id,) = known
     _exclude_from_patterns(tx, repository_id)
     file_schedules.delete_all(tx, repository_id)
@@ -316,7 +319,7 @@ def _refuse_with_repositories(tx: Transaction, project: str, forge: str, refused
     """Raise PistageError `conflict` if the provider has repositories. `refused` is a prefix for the message."""
     if names := [name for _, name in tx.db.execute(_OF_FORGE, (project, forge))]:
         listed = ", ".join(names[:5]) + (", …" if len(names) > 5 else "")
-        message = f"{refused}the forge {forge!r} has repositories: {listed}"
+        message = f"{refused}the forge {stable_repr(forge)} has repositories: {listed}"
         raise PistageError(Code.CONFLICT, message, hint="remove them first with pistage repo rm")
 
 
@@ -325,4 +328,4 @@ def _has_forge(tx: Transaction, project: str, name: str) -> bool:
 
 
 def _no_forge(name: str) -> PistageError:
-    return PistageError(Code.NOT_FOUND, f"no forge {name!r}", hint="see pistage forge ls")
+    return PistageError(Code.NOT_FOUND, f"no forge {stable_repr(name)}", hint="see pistage forge ls")

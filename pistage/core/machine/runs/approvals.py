@@ -34,6 +34,7 @@ from pistage.core.machine.runs import approval_requests, cancellation, matrix, s
 from pistage.core.machine.strictness import is_strict
 from pistage.core.model import State
 from pistage.core.reasons import Reason, ReasonCode
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 
@@ -120,7 +121,7 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
 def _load_request(tx: Transaction, command: c.DecideApproval) -> _Request:
     row = tx.db.execute(_REQUEST, (command.run_id, command.task)).fetchone()
     if row is None:
-        message = f"the task {command.task!r} does not wait for an approval"
+        message = f"the task {stable_repr(command.task)} does not wait for an approval"
         raise PistageError(Code.CONFLICT, message, hint="pistage approve lists the waiting tasks; see also pistage why")
     return _Request(*row)
 
@@ -168,7 +169,7 @@ def _needs_second_approver(
     if not has_valid_first_approval:
         return True
     if request.inputs != _inputs_json(command):
-        message = f"{request.first_approver} has approved the task {command.task!r} with other inputs"
+        message = f"{request.first_approver} has approved the task {stable_repr(command.task)} with other inputs"
         raise PistageError(Code.CONFLICT, message, hint="give the same inputs (see pistage show), or reject the task")
     return False
 
@@ -183,11 +184,15 @@ def _decided_together(tx: Transaction, key: TaskKey, request: _Request) -> list[
 
 def _refuse_unless_open(request: _Request, task: str, at: int) -> None:
     if request.decided_by is not None:
-        raise PistageError(Code.CONFLICT, f"{request.decided_by} has {request.state} the task {task!r} already")
+        raise PistageError(
+            Code.CONFLICT, f"{request.decided_by} has {request.state} the task {stable_repr(task)} already"
+        )
     if request.state == ApprovalState.WITHDRAWN:
-        raise PistageError(Code.CONFLICT, f"the task {task!r} has ended without an approval", hint=_RETRY_HINT)
+        raise PistageError(
+            Code.CONFLICT, f"the task {stable_repr(task)} has ended without an approval", hint=_RETRY_HINT
+        )
     if request.state == ApprovalState.EXPIRED or request.until <= at:
-        raise PistageError(Code.CONFLICT, f"the time to approve the task {task!r} is over", hint=_RETRY_HINT)
+        raise PistageError(Code.CONFLICT, f"the time to approve the task {stable_repr(task)} is over", hint=_RETRY_HINT)
 
 
 def _authorized_approver(

@@ -25,6 +25,7 @@ from pistage.core.machine.runs.project_quotas import RemainingQuota
 from pistage.core.machine.runs.task_slots import SLOT, FreeSlots, slot_in
 from pistage.core.machine.runs.untrusted import IS_COUNTED_SEPARATELY
 from pistage.core.model import State
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 # Selects a `_TaskRow`, given a run id and the task's position in the run.
@@ -312,7 +313,7 @@ def _refuse_unless_with_its_gang(
 def _refuse_unless_run_may_begin(db: sqlite3.Connection, task: _TaskRow) -> None:
     group = task.concurrency
     if group is not None and db.execute(_IN_GROUP, (group,)).fetchone()[0] >= task.concurrency_limit:
-        message = f"{task.concurrency_limit} runs of the concurrency group {group!r} are running"
+        message = f"{task.concurrency_limit} runs of the concurrency group {stable_repr(group)} are running"
         raise PistageError(Code.CONFLICT, message)
     queue_row = db.execute("SELECT run_limit FROM queue WHERE name = ?", (task.queue,)).fetchone()
     if queue_row is None:  # a queue without settings has no limit
@@ -323,4 +324,4 @@ def _refuse_unless_run_may_begin(db: sqlite3.Connection, task: _TaskRow) -> None
     project = task.project if are_projects_isolated(db) else None
     (running,) = db.execute(_IN_QUEUE, (task.queue, project, bool(task.is_counted_separately))).fetchone()
     if running >= run_limit:
-        raise PistageError(Code.CONFLICT, f"{run_limit} runs of the queue {task.queue!r} are running")
+        raise PistageError(Code.CONFLICT, f"{run_limit} runs of the queue {stable_repr(task.queue)} are running")

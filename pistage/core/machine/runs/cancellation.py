@@ -35,6 +35,7 @@ from pistage.core.plans.calls import calls_around, tasks_within
 from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.plan import When
 from pistage.core.reasons import Reason, ReasonCode
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: SQL expression: the reason why a task was cancelled, or NULL. That is the task's own reason, or else its run's. A
@@ -199,7 +200,7 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     ).fetchone()
     if row is None:
         raise PistageError(
-            Code.NOT_FOUND, f"run {command.run_id} has no task {command.task!r}", hint="see pistage show"
+            Code.NOT_FOUND, f"run {command.run_id} has no task {stable_repr(command.task)}", hint="see pistage show"
         )
     position, stored_state, cancel_reason, attempt_id, is_split = row  # see `_OpenTask` for `is_split`
     key = TaskKey(command.run_id, position, command.task)

@@ -21,6 +21,7 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import cancellation
 from pistage.core.plans.plan import Concurrency, Overflow
 from pistage.core.reasons import ReasonCode
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 # SQL condition for a group's "active" runs, which count towards its `overflow` policy. In all queries that use this
@@ -74,7 +75,8 @@ def refuse_if_full(tx: Transaction, project: str, asked: Sequence[Concurrency | 
             names = ", ".join(f"{name}#{number}" for _, name, number, _ in active[:_NAMED_MAX])
             raise PistageError(
                 Code.CONFLICT,
-                f"the concurrency group {concurrency.group!r} is full: at most {concurrency.limit} at one time"
+                f"the concurrency group {stable_repr(concurrency.group)} is full: "
+                f"at most {concurrency.limit} at one time"
                 + (f", and {names} {'is' if len(active) == 1 else 'are'} not over" if active else ""),
                 hint="wait for them, cancel one, or submit with overflow: queue",
             )

@@ -15,6 +15,7 @@ from pistage.core.debug_marks import DebugMark, mark_in
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.plan import Task
 from pistage.core.plans.variants import and_variants
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -29,7 +30,9 @@ def mark(tx: Transaction, command: c.MarkDebugged) -> dict[str, object]:
     Rejected if the attempt has finished, or if too many users have had a shell in the run.
     """
     if tx.db.execute(_LIVE, (command.attempt_id, command.run_id)).fetchone() is None:
-        raise PistageError(Code.CONFLICT, f"the task {command.task!r} has just ended", hint="see pistage why")
+        raise PistageError(
+            Code.CONFLICT, f"the task {stable_repr(command.task)} has just ended", hint="see pistage why"
+        )
     people = (command.owner, *command.known_by)
     if not all(add_debugger(tx, one, run_id=command.run_id, task=command.task, step=command.step) for one in people):
         raise PistageError(Code.CONFLICT, f"{limits.DEBUGGERS_MAX} people have had a shell in this run: no more may")

@@ -16,6 +16,7 @@ from pistage.core.holds import hint_without_hold
 from pistage.core.machine.outcome import SendHoldOutcome, Transaction
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import HoldOutcome
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 # Selects the pauses that have not ended, as `_Hold` rows. `{}` stands for a further condition.
@@ -102,7 +103,9 @@ def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
     """Instruct the agent to rerun or fail a task's paused steps. A repeated request has no effect."""
     row = tx.db.execute(_TASK, (command.run_id, command.task)).fetchone()
     if row is None:
-        raise PistageError(Code.NOT_FOUND, f"run {command.run_id} has no task {command.task!r}", hint="see pistage ps")
+        raise PistageError(
+            Code.NOT_FOUND, f"run {command.run_id} has no task {stable_repr(command.task)}", hint="see pistage ps"
+        )
     if command.request_key and tx.db.execute(_IS_REPEAT, (command.run_id, command.request_key)).fetchone():
         return {"is_new": False}
     name, number, state, cancel_reason = row

@@ -21,6 +21,7 @@ from pistage.core.machine.runs.dependencies import PendingTask, Transition, tran
 from pistage.core.model import State, check_transition
 from pistage.core.plans.plan import Plan, Task, When
 from pistage.core.reasons import ReasonCode
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.value import Frozen, replace
 
 
@@ -46,7 +47,7 @@ def initial_states_of(tx: Transaction, plan: Plan) -> InitialStates:
     due = {task.name for task in plan.tasks if task.name in ready and _needs_leader(task)}
     transitions = {name: change for name, change in candidates.items() if name not in due}
     for change in transitions.values():
-        check_transition(f"task {change.name!r}", State.PENDING, change.to)
+        check_transition(f"task {stable_repr(change.name)}", State.PENDING, change.to)
     return InitialStates(transitions=transitions, due=due, states=states)
 
 

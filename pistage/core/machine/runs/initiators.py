@@ -29,6 +29,7 @@ from pistage.core.machine.runs.rollback_initiators import initiators_of_rollback
 from pistage.core.model import Starter
 from pistage.core.plans.git import GitFacts
 from pistage.core.repositories.pushes import Causes, ForgeAccount
+from pistage.core.values.stable_unicode import stable_lower
 from pistage.value import Frozen, replace
 
 # How a run was started, as a `Starter`, or NULL if that is not recorded.
@@ -195,7 +196,7 @@ def _logins_of(git: GitFacts, *, is_of_fork: bool) -> set[str]:
     """Return the logins of a pull request's author and, unless `is_of_fork`, of the event's sender."""
     logins = set()
     if git.pull_request and git.is_of_pull_request:
-        logins.add(git.pull_request.author.lower())
+        logins.add(stable_lower(git.pull_request.author))
     if not is_of_fork:
-        logins.add(git.sender.lower())
+        logins.add(stable_lower(git.sender))
     return logins - {""}

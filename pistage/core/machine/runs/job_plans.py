@@ -21,6 +21,7 @@ from pistage.core.plans.plan import Task
 from pistage.core.plans.transforms import with_steps
 from pistage.core.plans.variants import step_name_for, task_of_job
 from pistage.core.values.parameters import loads
+from pistage.core.values.stable_unicode import mask_unassigned
 from pistage.value import replace
 
 #: Stores a job's plan (`spec`), and the columns derived from it. `demand` is what the job requires of an agent,
@@ -41,7 +42,7 @@ def rows_of(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg], first: int) ->
     task: Task | None = codec.from_json_or_none(Task, spec)
     if task is None or command_version(tx.db) < versions.JOB_PLANS_SINCE:
         return []
-    if not task.variants and not has_matrix_values(step.name for step in task.steps()):
+    if not task.variants and not has_matrix_values(mask_unassigned(step.name) for step in task.steps()):
         return []
     rows = list[tuple[object, ...]]()
     size = 0

@@ -17,6 +17,7 @@ from pistage.core.machine.deployments import IS_RELEASE
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import artifacts_and_caches, stored_bytes
 from pistage.core.model import COUNT_MAX
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: SQL expression: whether the logs of `run` are still needed. They are if a pinned or unfinished run has taken over one
@@ -100,7 +101,9 @@ def delete_retention(tx: Transaction, command: c.DeleteRetention) -> dict[str, o
     gone = tx.db.execute("DELETE FROM retention WHERE project = ? AND name = ?", (command.project, command.name))
     if gone.rowcount == 0:
         raise PistageError(
-            Code.NOT_FOUND, f"nothing was said about the output of {command.name!r}", hint="see pistage retention ls"
+            Code.NOT_FOUND,
+            f"nothing was said about the output of {stable_repr(command.name)}",
+            hint="see pistage retention ls",
         )
     return {}
 

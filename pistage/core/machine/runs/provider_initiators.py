@@ -19,6 +19,7 @@ from pistage.core.machine.access.linked_accounts import has_other_account, owner
 from pistage.core.machine.masters import command_version
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.repositories.pushes import Causes, ForgeAccount
+from pistage.core.values.stable_unicode import stable_lower
 from pistage.value import Frozen
 
 
@@ -42,7 +43,7 @@ def initiators_at_provider(
     """
     pushers = list(causes.accounts)
     if is_of_fork:
-        pushers = [account for account in pushers if account.login.lower() in event_logins]
+        pushers = [account for account in pushers if stable_lower(account.login) in event_logins]
     has_bot_pushed = pushes.has_service_account(db, causes.forge_url, pushers)
     pushers_and_authors = [*pushers, *causes.authors]  # the authors of the pull requests that were merged
 

@@ -25,6 +25,7 @@ from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import approval_requests
 from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.machine.runs.initiators import starters_of
+from pistage.core.values.stable_unicode import stable_lower
 from pistage.value import replace
 
 # Selects the approvals of the unfinished runs that an account has caused. The parameters are the account's id and its
@@ -85,7 +86,7 @@ def _account_in(tx: Transaction, command: c.Command) -> tuple[str, str] | None:
     """
     match command:
         case c.LinkAccount():
-            return command.account_id, command.login.lower()
+            return command.account_id, stable_lower(command.login)
         case c.AddUser():
             return (command.subject or "").partition(" ")[2], command.name
         case c.SyncSsoUser() if tx.db.execute(_HAS_SUBJECT, (command.subject,)).fetchone() is None:

@@ -41,6 +41,7 @@ from pistage.core.machine.stored_reasons import stored_reason
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.plans.plan import Plan
 from pistage.core.reasons import ReasonCode
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -315,7 +316,7 @@ def _copy_kept_results(tx: Transaction, command: c.RetryRun, reason: str) -> Non
     rows = {name: row for name, *row in tx.db.execute(_KEEPABLE, (command.retry_of, keeps_failures)).fetchall()}
     for task in command.kept:
         if task not in rows:
-            raise PistageError(Code.CONFLICT, f"task {task!r} did not succeed there, so it cannot be kept")
+            raise PistageError(Code.CONFLICT, f"task {stable_repr(task)} did not succeed there, so it cannot be kept")
         position, state, legs_max = rows[task]
         if legs_max is not None:  # a matrix finishes when its jobs do
             continue

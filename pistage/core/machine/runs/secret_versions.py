@@ -17,6 +17,7 @@ from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey
 from pistage.core.machine.secret_values import values_for_task
+from pistage.core.values.stable_unicode import stable_repr
 
 # SQL expression: the mark of a `secret` row. The column `secret.version` would not do: it also counts changes to the
 # secret's access rule, and restarts after the secret is deleted.
@@ -71,5 +72,5 @@ def change_in(rows: Iterable[Iterable[str]]) -> str:
 
     `rows` are the (secret, user) pairs of the `CHANGED` query. Return "" if there are none.
     """
-    changes = ", ".join(f"{setter} set the secret {secret!r}" for secret, setter in rows)
+    changes = ", ".join(f"{setter} set the secret {stable_repr(secret)}" for secret, setter in rows)
     return f"{changes} after the approval was asked" if changes else ""

@@ -42,6 +42,7 @@ from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Concurrency, Plan, Task
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.reasons import ReasonCode
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field, replace
 
@@ -363,7 +364,7 @@ def _confined(tx: Transaction, origin: Origin, draft: Draft) -> Draft:
     # itself a registered action belongs to the project, and may use any action.
     submitted = None if is_from_repository else origin.source
     if action := untrusted.closed_action(tx.db, origin.project, plan, submitted):
-        plan = plan.refused(f"an untrusted run may not use the action {action!r}")
+        plan = plan.refused(f"an untrusted run may not use the action {stable_repr(action)}")
     return draft if plan == draft.plan else replace(draft_of(tx, plan), notes=notes)
 
 

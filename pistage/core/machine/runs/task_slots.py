@@ -16,6 +16,7 @@ from pistage.core.machine.runs.untrusted import group_namespace
 from pistage.core.plans.plan import Task
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.task_slots import TaskSlot, TaskSlots
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 #: SQL expression for queries on `task` and `run`: the slot that the task needs, or NULL. Decode it with `slot_in`.
@@ -70,7 +71,7 @@ class FreeSlots:
     def take(self, task: tuple[str, int], slot: TaskSlot) -> None:
         """Take a slot, or raise PistageError `conflict` if its group is full."""
         if not self._taken.count_free(slot.group, slot.limit):
-            raise PistageError(Code.CONFLICT, f"the concurrency group {slot.group!r} has no free slot")
+            raise PistageError(Code.CONFLICT, f"the concurrency group {stable_repr(slot.group)} has no free slot")
         self._taken.take(task, slot)
 
     @cached_property

@@ -29,6 +29,7 @@ from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.machine.triggers import owners
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.trigger_settings import AfterRule
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 # The values of `after_due.outcome`.
@@ -106,7 +107,9 @@ def delete(tx: Transaction, command: c.DeleteAfter) -> dict[str, object]:
     """Delete a trigger and its history. Its due runs are never created."""
     after_id = _id_of(tx, command.project, command.definition)
     if after_id is None:
-        raise PistageError(Code.NOT_FOUND, f"{command.definition!r} comes after nothing", hint="see pistage after ls")
+        raise PistageError(
+            Code.NOT_FOUND, f"{stable_repr(command.definition)} comes after nothing", hint="see pistage after ls"
+        )
     sql = "SELECT run_id FROM after_due WHERE after_id = ? AND outcome = '' ORDER BY run_id"
     for (run_id,) in tx.db.execute(sql, (after_id,)).fetchall():
         schedule_results.run_ended(tx, schedule_followers.due_key(after_id, run_id), State.CANCELLED)
@@ -257,7 +260,9 @@ def _refuse_too_many(tx: Transaction, command: c.PutAfter, after_id: str | None)
         ).fetchone()
         if others >= limits.AFTERS_OF_PIPELINE_MAX:
             raise PistageError(
-                Code.CONFLICT, f"{others} definitions come after {after.pipeline!r} already", hint="remove some"
+                Code.CONFLICT,
+                f"{others} definitions come after {stable_repr(after.pipeline)} already",
+                hint="remove some",
             )
 
 

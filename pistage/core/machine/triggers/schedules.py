@@ -33,6 +33,7 @@ from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.machine.triggers import backfills, fires, owners
 from pistage.core.machine.triggers.fires import FireDraft, FiringSchedule
 from pistage.core.plans.plan import Concurrency, Overflow
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
@@ -239,7 +240,7 @@ def _check_count_and_names(tx: Transaction, command: c.PutSchedules, stored_name
             _refuse_if_of_repository(tx, command.project, new.name, "give this one another name")
             raise PistageError(
                 Code.CONFLICT,
-                f"there is a schedule {new.name!r} already, of {definition!r}",
+                f"there is a schedule {stable_repr(new.name)} already, of {stable_repr(definition)}",
                 hint="give this one another name, or remove that one",
             )
 
@@ -410,7 +411,7 @@ def _find_by_name(tx: Transaction, project: str, name: str) -> tuple[str, str] |
 def _id_of(tx: Transaction, project: str, name: str) -> str:
     row = _find_by_name(tx, project, name)
     if row is None:
-        raise PistageError(Code.NOT_FOUND, f"no schedule {name!r}", hint="see pistage schedule ls")
+        raise PistageError(Code.NOT_FOUND, f"no schedule {stable_repr(name)}", hint="see pistage schedule ls")
     schedule_id, _ = row
     return schedule_id
 
@@ -419,4 +420,6 @@ def _refuse_if_of_repository(tx: Transaction, project: str, name: str, hint: str
     row = tx.db.execute(_DECLARING_FILE, (project, name)).fetchone()
     if row is not None:
         file, repository = row
-        raise PistageError(Code.CONFLICT, f"the schedule {name!r} is set by {file} of {repository}", hint=hint)
+        raise PistageError(
+            Code.CONFLICT, f"the schedule {stable_repr(name)} is set by {file} of {repository}", hint=hint
+        )

@@ -33,6 +33,7 @@ from pistage.core.machine.triggers import owners
 from pistage.core.model import Starter, Trigger
 from pistage.core.plans.secrets import SECRET_OF_WEBHOOK, SecretRule
 from pistage.core.trigger_settings import Webhook
+from pistage.core.values.stable_unicode import stable_repr
 from pistage.errors import Code, PistageError
 
 _EXPIRED_KEYS_AT_ONCE = 16  # expired delivery keys to delete per delivery; more than a delivery adds
@@ -110,7 +111,7 @@ def delete(tx: Transaction, command: c.DeleteWebhook) -> dict[str, object]:
     """Delete a webhook with its secret and its deliveries."""
     webhook_id = _id_of(tx, command.project, command.name)
     if webhook_id is None:
-        raise PistageError(Code.NOT_FOUND, f"no webhook {command.name!r}", hint="see pistage webhook ls")
+        raise PistageError(Code.NOT_FOUND, f"no webhook {stable_repr(command.name)}", hint="see pistage webhook ls")
     tx.db.execute("DELETE FROM webhook_delivery WHERE webhook_id = ?", (webhook_id,))
     tx.db.execute("DELETE FROM webhook WHERE id = ?", (webhook_id,))
     secrets.delete(tx, command.project, SECRET_OF_WEBHOOK + command.name)

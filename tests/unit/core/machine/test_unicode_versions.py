@@ -1,4 +1,4 @@
-"""Tests that the state machine ignores the interpreter's Unicode version. Expected values are Python 3.11's."""
+"""Tests that the state machine ignores the interpreter's Unicode version. Expected values are Python 3.13's."""
 
 import ast
 
@@ -19,11 +19,11 @@ from tests.support.cases import assert_none
 from tests.support.core.machine.cluster import Cluster
 from tests.support.paths import ROOT
 
-# Unicode 14 has none of these.
+# Unicode 15.1 has none of these.
 EMOJI = "\U0001fae9"
 LETTER = "\U000323b0"
 CAPITAL = "\ua7cb"
-DIGIT = "\U00011f50"
+DIGIT = "\U00010d40"
 
 
 def test_a_refusal_escapes_a_newer_character(cluster: Cluster) -> None:

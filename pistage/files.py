@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 lazy import ssl
 
 from pistage import platforms
@@ -139,16 +139,18 @@ def tls_trusting(bundle: str | bytes, *, what: str = "the CA certificate", code:
     """Create a TLS client context that trusts only the certificates in the PEM string `bundle`.
 
     An empty `bundle` selects the system's trust store. Raise `PistageError` with `code` if it is not valid PEM.
+
+    Use this instead of `ssl.create_default_context`, which rejects CAs that curl, Git and Docker accept.
     """
     if not bundle:
-        return ssl.create_default_context()
+        return _client_context()
     with suppress(ssl.SSLError):
         found = certificates_in(bundle)
         if "TRUSTED CERTIFICATE" in found:  # Red Hat's CA bundles use this form, which `ssl` reads only from a file
             with platforms.private_file(found) as file:
-                return ssl.create_default_context(cafile=file)
+                return _client_context(cafile=file)
         if found:
-            return ssl.create_default_context(cadata=found)
+            return _client_context(cadata=found)
     raise PistageError(code, f"{what} is not in PEM format", hint=_PEM_HINT)
 
 
@@ -176,3 +178,11 @@ def display_name(file: str | Path, what: str = "") -> str:
     """Return a file name that is safe to print in a message, even if it is not valid UTF-8."""
     name = "standard input" if str(file) == "-" else str(file).encode("utf-8", "replace").decode()
     return f"{what} {name}".lstrip()
+
+
+def _client_context(**authorities: Any) -> ssl.SSLContext:
+    context = ssl.create_default_context(**authorities)
+    # The strict checks reject a CA without the key usage extension, such as one from a plain `openssl req -x509`.
+    # Without them, OpenSSL still verifies the chain and the host name.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context

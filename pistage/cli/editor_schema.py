@@ -19,6 +19,7 @@ lazy import urllib.request
 from pistage.cli.arguments.options import load_client
 from pistage.cli.screen import stdio, terminal
 from pistage.errors import PistageError
+lazy from pistage.client.tls import system_tls_context
 lazy from pistage.core.definition.keys.json_schema import definition_schema
 
 SCHEMA_FILE: Final = "pistage.schema.json"
@@ -64,7 +65,7 @@ def _served_url() -> str | None:
         if may_have_password or not url.startswith(("http://", "https://")):
             return None
         try:
-            with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as response:
+            with urllib.request.urlopen(url, timeout=_TIMEOUT_S, context=system_tls_context()) as response:
                 schema = json.loads(response.read(_BYTES_MAX))
         except urllib.error.HTTPError as refusal:
             refusal.close()  # the error holds the open response

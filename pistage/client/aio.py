@@ -11,7 +11,7 @@ from yarl import URL
 
 from pistage.client.network import CONNECT_S, BrokenError, untrusted_certificate_error
 from pistage.client.proxies import proxy_for
-from pistage.client.tls import cluster_tls_context
+from pistage.client.tls import cluster_tls_context, system_tls_context
 from pistage.platforms import describe_os_error
 
 _FAILURES = (aiohttp.ClientError, ConnectionError)
@@ -32,7 +32,8 @@ class AioNetwork:
     ) -> AioResponse:
         """Send a request, and return the response once its headers have arrived. See `HttpNetwork.send`."""
         if self._session is None:
-            connector = aiohttp.TCPConnector(ssl=cluster_tls_context(self._authorities)) if self._authorities else None
+            tls = cluster_tls_context(self._authorities) if self._authorities else system_tls_context()
+            connector = aiohttp.TCPConnector(ssl=tls)
             self._session = aiohttp.ClientSession(connector=connector, middlewares=[through_proxy])
         try:
             response = await self._session.request(

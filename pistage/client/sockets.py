@@ -23,6 +23,7 @@ from pistage.client.proxies import Proxy, proxy_for
 from pistage.client.responses import read_body, read_head
 from pistage.client.tls import cluster_tls_context
 from pistage.platforms import SIGNAL_POLL_S, describe_os_error
+lazy from pistage.files import tls_trusting
 
 #: Delay before also trying a host's next address (Happy Eyeballs, RFC 8305).
 _NEXT_ADDRESS_S: Final = 0.25
@@ -178,7 +179,7 @@ class SocketNetwork:
         if parts.scheme == "http":
             return _Connection(origin, _dial(*address, self._is_cut))
         if self._tls is None:
-            self._tls = cluster_tls_context(self._authorities) if self._authorities else ssl.create_default_context()
+            self._tls = cluster_tls_context(self._authorities) if self._authorities else tls_trusting("")
         bare = _dial(*address, self._is_cut)
         try:
             if proxy is not None:

@@ -1,4 +1,4 @@
-"""TLS for connections to masters: trusts only certificates signed by the CAs in `tls_ca`.
+"""TLS for outgoing connections. Those to masters trust only the CAs in `tls_ca`, if it is set.
 
 The masters issue their own certificates from the cluster's CA, all for the fixed name `MASTERS_NAME`. A master can
 therefore be reached by any name or address.
@@ -15,11 +15,13 @@ import re
 import socket
 import ssl
 from contextlib import suppress
+from functools import cache, cached_property
 from typing import Any, Final
 
 lazy from cryptography import x509
 
 from pistage.errors import Code, PistageError
+lazy from pistage.files import tls_trusting
 
 #: The host name in every master's certificate. A master that also has other certificates uses this name (SNI) to select
 #: the cluster's.
@@ -51,6 +53,16 @@ def cluster_tls_context(authorities: str) -> ssl.SSLContext:
     context = _context_for_pinned(authorities, pinned_hosts) if pinned_hosts else standard
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # companies often hand out an intermediate CA
     return context
+
+
+@cache
+def system_tls_context() -> ssl.SSLContext:
+    """Return the shared TLS context that trusts the system's CAs, or those in SSL_CERT_FILE. Do not modify it.
+
+    Pass it to aiohttp and urllib, whose default contexts reject some CAs (see `tls_trusting`). The CAs are loaded by
+    the first TLS connection, so plain HTTP does not pay for them.
+    """
+    return _OnFirstUse(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def _context_for_cluster_ca(authorities: str) -> ssl.SSLContext:
@@ -117,6 +129,22 @@ def _hosts_of_pinned(certificates: list[bytes]) -> frozenset[str]:
     if not all(MASTERS_NAME in of_certificate for of_certificate in hosts):
         return frozenset()
     return frozenset().union(*hosts)
+
+
+class _OnFirstUse(ssl.SSLContext):
+    """A proxy for a TLS context with the system's CAs, which is created when the first connection needs it."""
+
+    def wrap_socket(self, *arguments: Any, **more: Any) -> ssl.SSLSocket:
+        return self._loaded.wrap_socket(*arguments, **more)
+
+    def wrap_bio(self, *arguments: Any, **more: Any) -> ssl.SSLObject:
+        return self._loaded.wrap_bio(*arguments, **more)
+
+    @cached_property
+    def _loaded(self) -> ssl.SSLContext:
+        context = tls_trusting("")
+        context.set_alpn_protocols(["http/1.1"])  # as in the default contexts of aiohttp and urllib
+        return context
 
 
 class _ToMasters(ssl.SSLContext):

@@ -11,6 +11,7 @@ import aiohttp
 
 from pistage import platforms
 from pistage.client.aio import through_proxy
+from pistage.client.tls import system_tls_context
 
 _IDLE_S: Final = 65.0  # how long an unused connection stays open
 _KEEPALIVE_S: Final = 5  # TCP keepalive preserves a NAT's entry, and finds a dead connection before a request does
@@ -21,7 +22,9 @@ _IS_REUSED: Final = ContextVar[bool]("is_reused")
 
 def connection_pool() -> aiohttp.TCPConnector:
     """Create a pool of persistent connections to Git servers. It has no limit, so a slow server blocks no other."""
-    return aiohttp.TCPConnector(limit=0, keepalive_timeout=_IDLE_S, socket_factory=_new_socket)
+    return aiohttp.TCPConnector(
+        ssl=system_tls_context(), limit=0, keepalive_timeout=_IDLE_S, socket_factory=_new_socket
+    )
 
 
 def pooled_session(

@@ -12,6 +12,7 @@ from typing import Final
 import aiohttp
 
 from pistage import __version__
+from pistage.client.tls import system_tls_context
 from pistage.errors import Code
 from pistage.files import tls_trusting
 from pistage.git.connections import pooled_session
@@ -36,13 +37,13 @@ class GitRequest(Frozen):
 
 
 @lru_cache(maxsize=64)
-def ssl_context_of(authority: str) -> ssl.SSLContext | bool:
-    """Return an SSL context that trusts the PEM certificates in `authority`, or True for the system's CAs.
+def ssl_context_of(authority: str) -> ssl.SSLContext:
+    """Return an SSL context that trusts the PEM certificates in `authority`, or else the system's CAs.
 
     Contexts are cached, because only requests with the same context share a connection. Raises PistageError `invalid`
     if the certificates cannot be parsed.
     """
-    return tls_trusting(authority, code=Code.INVALID) if authority else True
+    return tls_trusting(authority, code=Code.INVALID) if authority else system_tls_context()
 
 
 def command_request(remote: GitRemote, command: str, commit: str, arguments: Sequence[str]) -> GitRequest:

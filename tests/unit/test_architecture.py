@@ -40,7 +40,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "background": set(),
     "git": {"client", "files", "wire", "core", "errors"},
     "api_types": {"validation", "core", "errors"},
-    "client": {"api_types", "wire", "core", "errors", "background"},
+    "client": {"api_types", "files", "wire", "core", "errors", "background"},
     "agent": {"validation", "client", "config", "files", "git", "wire", "core", "errors", "background"},
     "master": {
         "validation",

@@ -10,7 +10,7 @@ from yarl import URL
 
 from pistage.client.aio import through_proxy
 from pistage.client.network import untrusted_certificate_error
-from pistage.client.tls import cluster_tls_context
+from pistage.client.tls import cluster_tls_context, system_tls_context
 from pistage.config.layers import read_authority
 from pistage.config.services import AgentConfig
 from pistage.value import Frozen, Hidden
@@ -37,7 +37,7 @@ class MasterAccess(Frozen):
     def http(self, **options: Any) -> aiohttp.ClientSession:
         """Create an HTTP session that uses these credentials. The caller must close it."""
         headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
-        connector = aiohttp.TCPConnector(ssl=self.tls or True)  # True selects aiohttp's default verification
+        connector = aiohttp.TCPConnector(ssl=self.tls or system_tls_context())
         return aiohttp.ClientSession(headers=headers, connector=connector, middlewares=[_through_tunnel], **options)
 
     def explain(self, error: Exception) -> str:

@@ -15,7 +15,7 @@ from pistage.client.aio import through_proxy
 from pistage.client.network import CONNECT_S
 from pistage.client.proxies import proxy_for
 from pistage.client.shells.connection import ShellConnection
-from pistage.client.tls import cluster_tls_context
+from pistage.client.tls import cluster_tls_context, system_tls_context
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.wire.shells import (
@@ -105,7 +105,7 @@ async def connected(url: str, headers: Mapping[str, str], tls_ca: str, about: Sh
 
     Connecting starts the shell, and leaving the `async with` block stops its processes.
     """
-    connector = aiohttp.TCPConnector(ssl=cluster_tls_context(tls_ca) if tls_ca else True)
+    connector = aiohttp.TCPConnector(ssl=cluster_tls_context(tls_ca) if tls_ca else system_tls_context())
     # Applies only to the handshake.
     timeout = aiohttp.ClientTimeout(total=limits.SHELL_SILENCE_S, sock_connect=CONNECT_S)
     master = URL(url).origin()

@@ -24,6 +24,7 @@ from yarl import URL
 
 from pistage import platforms, raft, wire
 from pistage.background import finish_even_if_cancelled
+from pistage.client.tls import system_tls_context
 from pistage.config.addresses import split_address
 from pistage.config.services import MasterConfig
 from pistage.core import ids
@@ -192,9 +193,10 @@ async def _found_group(founder: Founder, id_path: Path, on_waiting: Callable[[],
     ours = Identity(node_id=node_id, group_id="", founders={})
     hello = hello_of(ours, founder.url, founder.peers, cluster_keys=founder.cluster_keys)
     headers = headers_of_master(founder.token, founder.key_proofs)
+    tls = founder.tls or system_tls_context()
     async with (
         _placeholder_server(founder, hello),
-        aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=founder.tls or True)) as session,
+        aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=tls)) as session,
     ):
         on_waiting()
         return await _agree_on_founders(founder, hello, session)

@@ -27,6 +27,7 @@ from aiohttp import WSMsgType, web
 
 from pistage import platforms, raft
 from pistage.background import run_concurrently, run_in_thread
+from pistage.client.tls import system_tls_context
 from pistage.core import limits, machine
 from pistage.core.backoff import BackoffDelay
 from pistage.core.clocks import ClockReading, measure, preferred_reading
@@ -126,8 +127,8 @@ class Peers:
     async def serve(self) -> None:
         """Maintain the connections to the other masters, until cancelled."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S)
-        # For aiohttp, 0 means any number of connections, and True means the default certificate checks.
-        connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
+        # For aiohttp, 0 means any number of connections.
+        connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or system_tls_context())
         async with (
             aiohttp.ClientSession(
                 headers=self._headers, timeout=timeout, connector=connector, cookie_jar=aiohttp.DummyCookieJar()

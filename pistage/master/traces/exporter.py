@@ -18,6 +18,7 @@ from typing import Final
 import aiohttp
 
 from pistage.client.aio import through_proxy
+from pistage.client.tls import system_tls_context
 from pistage.core.commands import RecordTraced, versions
 from pistage.core.notices import retry_delay_ms
 from pistage.errors import PistageError
@@ -72,7 +73,9 @@ class TraceExporter:
             is_recorded = True
         try:
             async with aiohttp.ClientSession(
-                cookie_jar=aiohttp.DummyCookieJar(), middlewares=[through_proxy]
+                connector=aiohttp.TCPConnector(ssl=system_tls_context()),
+                cookie_jar=aiohttp.DummyCookieJar(),
+                middlewares=[through_proxy],
             ) as session:
                 while True:
                     async with self._replica.reader.single() as snapshot:

@@ -24,6 +24,7 @@ from yarl import URL
 
 from pistage import wire
 from pistage.client.proxies import proxy_for
+from pistage.client.tls import system_tls_context
 from pistage.config.services import MasterConfig
 from pistage.core import limits
 from pistage.core.notices import NoticeState, explanation_in, state_after_answer
@@ -182,6 +183,7 @@ class OutboundHttp:
             # Use one connection per request, so that no connection outlives the check of its address. The proxy's own
             # address comes from the administrator, and is not checked.
             connector = aiohttp.TCPConnector(
+                ssl=system_tls_context(),
                 resolver=None if is_proxied else self._resolver,
                 use_dns_cache=False,
                 force_close=True,

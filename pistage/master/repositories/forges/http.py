@@ -96,8 +96,8 @@ def forge_session() -> aiohttp.ClientSession:
     return pooled_session(headers={"Accept": "application/json", "User-Agent": f"pistage/{__version__}"})
 
 
-def forge_ssl_context(authority: str) -> ssl.SSLContext | bool:
-    """Return an SSL context that trusts the PEM certificates in `authority`, or True for the system's CAs.
+def forge_ssl_context(authority: str) -> ssl.SSLContext:
+    """Return an SSL context that trusts the PEM certificates in `authority`, or else the system's CAs.
 
     Raises PistageError `invalid` if the certificates cannot be parsed.
     """

@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -150,7 +149,7 @@ async def test_proxy_gets_the_checked_address_instead_of_the_name(scheme: str, m
     authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert(NAME).configure_cert(tls)
     trusting = ssl.create_default_context(cadata=authority.cert_pem.bytes().decode())
-    monkeypatch.setattr(aiohttp, "TCPConnector", partial(aiohttp.TCPConnector, ssl=trusting))
+    monkeypatch.setattr(module, "system_tls_context", lambda: trusting)
     names = Names(["127.0.0.2"], ["10.0.0.1"])
     async with a_proxy(monkeypatch) as proxy, a_receiver(tls=tls if scheme == "https" else None) as receiver:
         url = named(receiver).replace("http", scheme, 1)

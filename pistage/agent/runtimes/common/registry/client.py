@@ -37,6 +37,7 @@ from pistage.config.addresses import is_loopback
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.core.values.text import truncate_end
+from pistage.files import tls_trusting
 from pistage.value import Mutable, field
 
 _HEADER_BYTES_MAX: Final = 65_536  # a signed URL in a redirect can exceed the default of 8 KiB
@@ -154,7 +155,7 @@ class RegistryClient:
     async def load_certificates(self) -> None:
         """Load the trusted certificates in a thread. Otherwise, the first request blocks the event loop for that."""
         if self._tls is None:
-            self._tls = await run_in_thread(ssl.create_default_context)
+            self._tls = await run_in_thread(tls_trusting, "")
 
     def _cache_entry(self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None) -> _Known:
         """Return the cache's entry for a lookup. A missing entry is added, already expired."""
@@ -201,7 +202,7 @@ class RegistryClient:
 
     def _open_session(self, idle_s: float) -> aiohttp.ClientSession:
         if self._tls is None:
-            self._tls = ssl.create_default_context()
+            self._tls = tls_trusting("")
         return aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=self._tls, limit=_REQUESTS_AT_ONCE, keepalive_timeout=idle_s),
             timeout=aiohttp.ClientTimeout(total=self._timeout_s / 4),

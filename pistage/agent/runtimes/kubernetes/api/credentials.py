@@ -104,7 +104,6 @@ def _refresh_time_of(plugin_status: Mapping[str, str]) -> float:
 
 def _tls(server: ServerEntry, authority: bytes, certificate: bytes, key: bytes) -> ssl.SSLContext:
     context = tls_trusting(authority, what="certificate-authority")
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the CA certificates of older clusters fail strict checks
     if server.insecure_skip_tls_verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

@@ -8,7 +8,6 @@ In every event, `fence` is the attempt's fencing token: the Raft log index of it
 
 from __future__ import annotations
 
-import json
 from typing import Annotated
 
 from msgspec import Meta
@@ -20,6 +19,7 @@ from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.splits import ShareReport
 from pistage.core.reasons import PROBLEM_CHARS_MAX
 from pistage.core.usage import StepUsage
+from pistage.core.values.json_depth import bounded_loads
 from pistage.value import Frozen, Tagged
 
 # Agents' reports are validated before they are proposed, because a command in the Raft log that cannot be applied would
@@ -202,7 +202,7 @@ class Finished(Tagged, tag="finished"):
         _check_ended(self.result)
         if self.result.state is State.SKIPPED:
             raise ValueError("an assigned attempt cannot be skipped")
-        if any(text and not isinstance(json.loads(text), dict) for text in (self.outputs, self.reports)):
+        if any(text and not isinstance(bounded_loads(text), dict) for text in (self.outputs, self.reports)):
             raise ValueError("outputs and reports must be JSON objects")
 
 

@@ -29,6 +29,8 @@ GIB: Final = 1024 * MIB
 # --- pipeline files --------------------------------------------------------------------------------------
 DOCUMENT_BYTES_MAX: Final = 1 * MIB  # pipelines are written by hand; anything larger is data
 DOCUMENT_DEPTH_MAX: Final = 64  # parsers are recursive; libyaml crashes on 25 KB of "["
+REQUEST_DEPTH_MAX: Final = 2 * DOCUMENT_DEPTH_MAX  # an API request wraps values that have the limit of a document
+JSON_DEPTH_MAX: Final = 1_000  # JSON of which only parts are used, such as a webhook's payload
 DOCUMENT_NODES_MAX: Final = 40_000  # enough for the maximum of tasks and steps, at three nodes per step
 DEP_DEPTH_MAX: Final = 16  # longer chains of actions are unreadable
 PLAN_STEPS_MAX: Final = 10_000  # an action that calls another twice doubles the steps at each level

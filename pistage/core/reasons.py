@@ -10,6 +10,8 @@ from enum import StrEnum, auto
 from types import SimpleNamespace
 from typing import Any, Final
 
+from pistage.core import limits
+from pistage.core.values.json_depth import bounded_loads
 from pistage.errors import PistageError
 
 #: The first character of a reason that is stored as JSON (the record separator of RFC 7464). It tells JSON apart from
@@ -158,8 +160,8 @@ def problem_text(refusal: PistageError) -> str:
 
 def problem_in(text: str) -> dict[str, Any] | None:
     """Read the result of `problem_text`. An agent may have sent anything else, which gives None."""
-    with suppress(KeyError, RecursionError, TypeError, ValueError):
-        problem = json.loads(text)
+    with suppress(KeyError, TypeError, ValueError):
+        problem = bounded_loads(text, depth_max=limits.DOCUMENT_DEPTH_MAX)
         json.dumps(problem, ensure_ascii=False, allow_nan=False).encode()  # the API must be able to send it
         if all(isinstance(part, str) for part in (problem["detail"], problem["hint"], problem["remedy"]["code"])):
             return dict(problem)

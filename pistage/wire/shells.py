@@ -14,6 +14,7 @@ import json
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from pistage.core.values.json_depth import bounded_loads
 from pistage.errors import Code, PistageError
 
 #: The path prefix, followed by the shell's id, to which an agent connects for a requested shell.
@@ -104,6 +105,6 @@ def error_frame(error: PistageError) -> ShellFrame:
 def error_in(frame: ShellFrame) -> PistageError:
     """Extract the `PistageError` from the `ERROR` message with which a debug shell ended."""
     try:
-        return PistageError.from_problem(json.loads(frame.data))
-    except ValueError, AttributeError, RecursionError:
+        return PistageError.from_problem(bounded_loads(frame.data))
+    except ValueError, AttributeError:
         return PistageError(Code.INTERNAL, "the shell has ended with an error that cannot be read")

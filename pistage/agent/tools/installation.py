@@ -29,6 +29,7 @@ from pistage.core.paths.selection import Selection
 from pistage.core.plans.build_storage import short_hash
 from pistage.core.plans.plan import Context, FailureClass, Step
 from pistage.core.plans.tools import match_specs, tools_directory
+from pistage.core.values.json_depth import bounded_loads
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
@@ -269,6 +270,6 @@ def _tree_path(absolute_path: str) -> str:
 
 def _engine_in(manifest: bytes) -> str:
     """Return the versions of Node.js that a package.json accepts, or ""."""
-    with suppress(ValueError, LookupError, TypeError, RecursionError):
-        return str(json.loads(manifest)["engines"]["node"])
+    with suppress(ValueError, LookupError, TypeError):
+        return str(bounded_loads(manifest)["engines"]["node"])
     return ""

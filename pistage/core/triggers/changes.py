@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from pistage.core import limits
 from pistage.core.paths.selection import Selection
 from pistage.core.triggers.pruning import prune
+from pistage.core.values.json_depth import bounded_loads
 
 #: The keys under which Git providers list a commit's changed paths.
 _FILES: Final = ("added", "modified", "removed")
@@ -34,8 +34,8 @@ def _decode_commit_fields(payload: bytes) -> Any:
     paths = [(key,) for key in ("commits", *_COUNTS)]
     try:
         pruned = prune(payload, paths)
-        return json.loads(pruned) if len(pruned) <= limits.WEBHOOK_COMMITS_BYTES_MAX else None
-    except ValueError, RecursionError:
+        return bounded_loads(pruned) if len(pruned) <= limits.WEBHOOK_COMMITS_BYTES_MAX else None
+    except ValueError:
         return None
 
 

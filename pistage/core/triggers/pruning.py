@@ -13,6 +13,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from pistage.core import limits
 from pistage.core.triggers.expressions import Path
 
 # The patterns use possessive quantifiers (`*+`, `++`) and atomic groups (`(?>…)`), so that they never backtrack.
@@ -25,7 +26,6 @@ _PLAIN: Final = rb'[^"\[\]{}]++|' + _TEXT  # text without brackets, or a whole s
 #: Matches everything up to the next bracket, skipping strings and any objects or arrays that contain no nested ones.
 #: In `1, "]", [2], [[3]]`, it matches `1, "]", [2], `. Skipping flat objects and arrays here saves turns of a loop.
 _BETWEEN: Final = re.compile(rb"(?>(?:%b|[\[{](?>(?:%b)*)[\]}])*)" % (_PLAIN, _PLAIN), re.DOTALL)
-_DEPTH_MAX: Final = 1_000  # the limit of Python's own JSON parser
 _ALL: Final = -1  # marks the end of a path: the whole value is needed
 
 #: The needed paths, merged. The paths `a[1]` and `b` give {"a": {1: {_ALL: {}}}, "b": {_ALL: {}}}.
@@ -141,7 +141,7 @@ class _Pruner:
                 raise ValueError("unexpected end of data")
             depth += 1 if bracket in b"{[" else -1
             self._at += 1
-            if depth > _DEPTH_MAX:
+            if depth > limits.JSON_DEPTH_MAX:
                 raise ValueError("nested too deeply")
 
     def _separate(self, closer: bytes) -> None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any, NoReturn
 
+from pistage.core import limits
 from pistage.core.values.documents import read_tree
+from pistage.core.values.json_depth import bounded_loads
 from pistage.core.values.json_reader import read_json
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, UnreadableError, shortened
@@ -36,15 +37,17 @@ def value_of_flag(text: str) -> Any:
     return scalar_value(text, kind_of(text)) if text else text
 
 
-def loads(text: str | bytes, *, has_constants: bool = True) -> Any:
+def loads(text: str | bytes, *, has_constants: bool = True, depth_max: int = limits.JSON_DEPTH_MAX) -> Any:
     """Parse JSON, preserving how numbers are spelled. Raise `UnreadableError` if it is invalid or repeats a key.
 
     With `has_constants`, NaN and the infinities are accepted, which Python writes although JSON does not allow them.
+    More than `depth_max` levels of nesting are invalid. It must be at least the limit of a pipeline file.
     """
     try:
         decoded = decode_text(text) if isinstance(text, bytes) else text
-        return json.loads(
+        return bounded_loads(
             decoded,
+            depth_max=depth_max,
             parse_int=Number,
             parse_float=Number,
             parse_constant=float if has_constants else _refuse_constant,
@@ -52,7 +55,7 @@ def loads(text: str | bytes, *, has_constants: bool = True) -> Any:
         )
     except NoTextError as error:
         raise UnreadableError("bad-encoding", f"it {error.message}", error.hint, SourcePosition()) from None
-    except ValueError, RecursionError:
+    except ValueError:
         return value_of(read_json(decoded))  # this parser is more lenient, and reports the position of an error
 
 

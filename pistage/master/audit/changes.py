@@ -6,13 +6,14 @@ structure is stored as JSON text, and a long text is truncated and ends in "…"
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from pistage.api_types.audit import AuditChange
+from pistage.core import limits
 from pistage.core.machine.audited_settings import AFTER, BEFORE, detail_of
+from pistage.core.values.json_depth import bounded_loads
 
 #: Details do not record types. These settings are always strings, even if they look like JSON.
 _STRING_SETTINGS: Final = frozenset({"name", "user", "owner", "login", "account_id", "reason", "freeze_reason"})
@@ -51,8 +52,8 @@ def _changes_of_setting(
 def _decoded(name: str, value: str | int | bool | None) -> Any:
     """Parse a value that is a JSON object, null, or a list of strings and objects. Return any other value unchanged."""
     if isinstance(value, str) and name.rpartition(".")[2] not in _STRING_SETTINGS:
-        with suppress(ValueError, RecursionError):
-            decoded = json.loads(value)
+        with suppress(ValueError):
+            decoded = bounded_loads(value, depth_max=limits.DOCUMENT_DEPTH_MAX)  # `_fields` is recursive
             is_list = isinstance(decoded, list) and all(isinstance(one, str | dict) for one in decoded)
             if is_list or decoded is None or isinstance(decoded, dict):
                 return decoded

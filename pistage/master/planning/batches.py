@@ -73,7 +73,7 @@ def parse_batch(body: bytes) -> BatchRequest:
     Raises PistageError `invalid` with the path of the wrong field, such as `runs[3].with`.
     """
     try:
-        sent = BatchBody.model_validate(loads(body))
+        sent = BatchBody.model_validate(loads(body, depth_max=limits.REQUEST_DEPTH_MAX))
     except UnreadableError as error:
         raise unreadable(error, _EXPECTED.removeprefix("send ")) from None
     except InvalidValueError as error:

@@ -205,7 +205,7 @@ def parse_submission(body: bytes, content_type: str) -> Submission:
     text = document_in(body)
     if content_type == "application/json" or text.lstrip()[:1] == "{":
         try:
-            loaded = loads(text)
+            loaded = loads(text, depth_max=limits.REQUEST_DEPTH_MAX)
         except UnreadableError as error:
             if re.match(_REQUEST_START, text):
                 raise unreadable(error, _REQUEST) from None

@@ -24,7 +24,7 @@ async def read[T: Body](request: web.Request, kind: type[T], *, expected: str) -
 def parse[T: Body](body: bytes, kind: type[T], *, expected: str) -> T:
     """Parse and validate a body that has already been read."""
     try:
-        return kind.model_validate(loads(body) if body.strip() else {})
+        return kind.model_validate(loads(body, depth_max=limits.REQUEST_DEPTH_MAX) if body.strip() else {})
     except UnreadableError as error:
         raise unreadable(error, expected) from None
     except InvalidValueError as error:

@@ -6,7 +6,6 @@ An input's "domain" is its type together with its constraints. A `label` names a
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Collection, Mapping, Sequence
 from math import isfinite
@@ -16,6 +15,7 @@ from pistage.core.cron.days import parse_iso_date
 from pistage.core.definition.inputs.declaration import VERSION_PATTERN, Input, InputDomain, Inputs, InputType
 from pistage.core.definition.templates.secret_values import SecretText
 from pistage.core.definition.templates.values import Boolean, Number, Value
+from pistage.core.values.json_depth import bounded_loads
 from pistage.core.values.nodes import describe_text, shortened
 from pistage.core.values.scalars import ScalarKind, kind_of, number_of
 from pistage.errors import closest_match
@@ -354,8 +354,8 @@ def _items_in(text: str) -> Sequence[object] | None:
         items = [item.strip() for item in re.split("[,\n]", text)]
         return [item for item in items if item]
     try:
-        loaded = json.loads(text, parse_int=Number, parse_float=Number, parse_constant=Number)
-    except ValueError, RecursionError:
+        loaded = bounded_loads(text, parse_int=Number, parse_float=Number, parse_constant=Number)
+    except ValueError:
         return None
     return loaded if isinstance(loaded, list) else None
 

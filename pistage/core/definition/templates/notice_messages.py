@@ -16,6 +16,7 @@ from pistage.core.definition.templates.template import parse_template
 from pistage.core.definition.templates.values import Fuel, TemplateError
 from pistage.core.notices import NoticeFormat, Receiver
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
+from pistage.core.values.json_depth import bounded_loads
 from pistage.errors import PistageError
 from pistage.value import Frozen, replace
 
@@ -162,7 +163,7 @@ def _sample_with_all_fields() -> dict[str, object]:
 
 def _is_json(body: bytes) -> bool:
     try:
-        json.loads(body)
-    except ValueError, RecursionError:
+        bounded_loads(body)
+    except ValueError:
         return False
     return True

@@ -24,6 +24,7 @@ from aiohttp import web
 
 from pistage.core import limits
 from pistage.core.triggers.webhooks import not_an_object
+from pistage.core.values.json_depth import TooDeepError, bounded_loads
 from pistage.core.values.text import NoTextError, decode_text, describe_character, encoding_of
 from pistage.errors import Code, PistageError
 from pistage.master.web import http
@@ -121,13 +122,15 @@ class Delivery(Frozen):
                 text = _form_payload(text)
             if len(text) <= limits.WEBHOOK_SMALL_BYTES_MAX:
                 decoded = decode_text(text)
-                json.loads(decoded, parse_constant=_refuse_constant)
+                bounded_loads(decoded, parse_constant=_refuse_constant)
                 text = decoded.encode("utf-8", "surrogatepass")
         except json.JSONDecodeError as error:
             raise not_an_object(_cause_of(error)) from None
         except NoTextError as error:
             raise not_an_object(f"line {error.line}, column {error.column}: it {error.message}") from None
-        except ValueError, RecursionError:
+        except TooDeepError as error:
+            raise not_an_object(str(error)) from None
+        except ValueError:
             raise not_an_object() from None
         if not text.lstrip().startswith(b"{"):
             raise not_an_object()

@@ -27,6 +27,7 @@ from yarl import URL
 from pistage import __version__
 from pistage.core import limits
 from pistage.core.bounded_cache import BoundedCache
+from pistage.core.values.json_depth import bounded_loads
 from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.git.connections import pooled_session
@@ -393,8 +394,8 @@ def _error_message_in(body: bytes, token: str) -> str:
     The token is masked, because Gitea echoes tokens that it does not recognize.
     """
     try:
-        found = json.loads(body[: limits.MIB])
-    except ValueError, RecursionError:
+        found = bounded_loads(body[: limits.MIB])
+    except ValueError:
         return ""
     if not isinstance(found, dict):
         return ""

@@ -7,13 +7,13 @@ zero value.
 
 from __future__ import annotations
 
-import json
 import re
 from collections import defaultdict
 from collections.abc import Sequence
 from types import NoneType
 from typing import Annotated, Any, Final, get_args, get_origin
 
+from pistage.core.values.json_depth import bounded_loads
 from pistage.validation import InvalidValueError
 from pistage.value import Frozen, fields
 
@@ -31,8 +31,8 @@ def decode_for(kind: object, content: bytes) -> object:
     Types are not checked here, so pass the result to `validated`. Raises InvalidValueError for invalid JSON.
     """
     try:
-        return _decode_field(kind, [json.loads(content.decode(errors="replace"), object_pairs_hook=tuple)])
-    except ValueError, RecursionError:
+        return _decode_field(kind, [bounded_loads(content.decode(errors="replace"), object_pairs_hook=tuple)])
+    except ValueError:
         raise InvalidValueError("expected JSON") from None
 
 

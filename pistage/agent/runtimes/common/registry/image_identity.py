@@ -8,10 +8,10 @@ but a different history and a different digest.
 
 from __future__ import annotations
 
-import json
 from typing import Any, Final
 
 from pistage.agent.runtimes.common.registry.documents import FetchBlob, ImageManifest, RegistryError, read_document
+from pistage.core.values.json_depth import bounded_loads
 
 #: Marks the history entries that BuildKit invents if the base image has fewer entries than layers.
 _INVENTED: Final = "buildkit.exporter.image.v0"
@@ -36,13 +36,13 @@ def is_same_image(one: dict[str, bytes], other: dict[str, bytes]) -> bool:
     """Return whether two results of `read_documents` differ at most in what BuildKit's cache loses."""
     try:
         return [*map(_comparable, one.values())] == [*map(_comparable, other.values())]
-    except ValueError, TypeError, AttributeError, RecursionError:  # the engine is not trusted
+    except ValueError, TypeError, AttributeError:  # the engine is not trusted
         return False
 
 
 def _comparable(content: bytes) -> Any:
     """Parse an index, manifest or configuration, and blank the fields that may differ between equal images."""
-    document = json.loads(content)
+    document = bounded_loads(content)
     for descriptor in (document.get("config", {}), *document.get("manifests", ())):
         descriptor.update(digest="", size=0)  # the document that it refers to is compared separately
     for entry in (document, *document.get("history", ())):

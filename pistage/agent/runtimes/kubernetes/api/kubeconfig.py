@@ -14,6 +14,7 @@ import yaml
 from msgspec import Meta
 
 from pistage.config.services import AgentConfig
+from pistage.core.values.json_depth import check_depth
 from pistage.errors import Code, PistageError
 from pistage.file_status import exists
 from pistage.files import decoded, read_bytes
@@ -133,6 +134,8 @@ def read_yaml(file: Path, what: str, *, only_first: bool = False) -> dict[str, A
 
 def _documents(text: str) -> Iterator[object]:
     """Return an iterator over the non-empty documents in a JSON or YAML string."""
+    if text.lstrip().startswith(("{", "[")):
+        check_depth(text)  # such text must not reach LibYAML either, which would crash
     with suppress(ValueError):
         return iter([json.loads(text)])
     return filter(None, yaml.load_all(text, _Loader))

@@ -207,8 +207,9 @@ class _Stream:
             yield piece
 
     def read(self, count: int) -> bytes:
-        if not 0 <= count <= _HEADER_BYTES_MAX:
-            raise _RefusalError(f"has a header of {count:,} bytes")
+        # `tarfile` reads a header of any larger size in chunks of exactly the limit, so that size is refused too.
+        if not 0 <= count < _HEADER_BYTES_MAX:
+            raise _RefusalError(f"has a header of {count:,} bytes or more")
         self.last = b"".join(self.take(count))
         return self.last
 

@@ -146,8 +146,8 @@ def runtime_of(host: Architecture, target: Architecture) -> Path:
                 archive.extractall(tree / SITE)
         for library in tree.glob(f"{SITE}/**/*.so"):
             library.write_bytes(stripped(library.read_bytes()))
-        (tree / "lib/libzstd.so.1").rename(home / "libzstd.so")
-        check_glibc([home / "libzstd.so", *files_of(tree)], target)
+        shutil.copy(tree / "lib/libzstd.so.1", home / "libzstd.so")  # for the launcher, which unpacks the tree
+        check_glibc(files_of(tree), target)
         # GCC's runtime exception refers to the GPL, whose text ships only in packages that are not bundled.
         gpl = conda_packages(conda)[f"ld_impl_{target.conda}"] / "info/licenses/COPYING3"
         (tree / "LICENSES.txt").write_text(licenses(packages, tree, gpl), encoding="utf-8")

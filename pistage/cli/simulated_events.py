@@ -19,15 +19,16 @@ lazy from pistage.cli.connection import call_cluster
 lazy from pistage.cli.local.working_tree import merge_base
 lazy from pistage.cli.run_follower import failed_step_in
 lazy from pistage.core import codec
-lazy from pistage.core.plans.git import GitEvent, SimulatedEvent
+lazy from pistage.core.plans import git as git_plans
 lazy from pistage.core.plans.plan import Task
 lazy from pistage.value import replace
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # not lazy imports, because `dataclass` would resolve those that annotate a field
     from pistage.api_types.runs import Step
     from pistage.client import Client, Run
     from pistage.config.client import ClientConfig
     from pistage.config.layers import Config
+    from pistage.core.plans.git import SimulatedEvent
     from pistage.core.repositories.commits import Commit
 
 
@@ -82,16 +83,16 @@ class EventChoice:
     def _parse_event(self, event: str, commit: Commit) -> SimulatedEvent:
         """Build the event for a value of `--event`, such as "push:main"."""
         kind, _, name = event.partition(":")
-        if kind not in set(GitEvent):
-            hint = f"the events are {', '.join(GitEvent)}"
+        if kind not in set(git_plans.GitEvent):
+            hint = f"the events are {', '.join(git_plans.GitEvent)}"
             raise PistageError(Code.USAGE, f"--event: there is no event {kind[:100]!r}", hint=hint)
-        simulated = SimulatedEvent.of(GitEvent(kind), name, commit.git)
+        simulated = git_plans.SimulatedEvent.of(git_plans.GitEvent(kind), name, commit.git)
         if not (simulated.branch or simulated.tag or simulated.pull_request):
             raise PistageError(Code.USAGE, f"--event {kind} needs a name", hint=f"write --event {kind}:NAME")
         pull_request = simulated.pull_request
         if pull_request is None:
             return simulated
-        base = merge_base(commit.git, pull_request.base) if kind == GitEvent.PULL_REQUEST else ""
+        base = merge_base(commit.git, pull_request.base) if kind == git_plans.GitEvent.PULL_REQUEST else ""
         pull_request = replace(pull_request, is_draft=self.is_draft, labels=self.labels, base_commit=base)
         return replace(simulated, pull_request=pull_request)
 
@@ -143,7 +144,7 @@ async def _fetch_choice(client: Client, like: str) -> EventChoice:
     if git is None:
         raise PistageError(Code.USAGE, f"--like: {references.title_of(run)} has no commit", hint="use --event")
     # The earlier run may itself have simulated its event. Otherwise its Git context has the same fields.
-    context = codec.from_plain(SimulatedEvent, git.get("simulated") or git)
+    context = codec.from_plain(git_plans.SimulatedEvent, git.get("simulated") or git)
     return EventChoice(run=run, context=context, file=git["file"])
 
 

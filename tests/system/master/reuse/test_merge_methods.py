@@ -23,6 +23,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         settings = Repository(url=made.watched.forge.remote.url, forge="git", path="shop/prices", reuses_merged=True)
         put = c.PutRepository(id="", project="default", owner="cluster", name="shop/prices", repository=settings)
         await propose(made.watched.api, put)
+        assert await made.watched.look() == []  # the change starts a poll, which must not see a half-made branch
         yield made
 
 

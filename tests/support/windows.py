@@ -13,7 +13,9 @@ from tests.support.paths import ROOT
 from tests.support.suite.needs import require
 
 SIMULATION = """
-import asyncio, os, select, shutil, signal, socket, subprocess, sys, tempfile, time
+import os, sys
+os.supports_dir_fd.clear()  # before shutil chooses how to remove directories
+import asyncio, select, shutil, signal, socket, subprocess, tempfile, time
 for name in "fcntl grp pty pwd resource termios tty".split():
     sys.modules[name] = None
 for module, names in {

@@ -18,6 +18,7 @@ importlib.import_module("ctypes")  # on macOS it parses the kernel's version
 for module, names in runpy.run_path(str(Path(__file__).parents[1] / "linux_names.py"))["LINUX_ONLY_NAMES"].items():
     for name in names:
         vars(importlib.import_module(module)).pop(name, None)
+os.process_cpu_count = os.cpu_count  # as where `sched_getaffinity` is missing
 for module in ("selectors", "shutil"):  # these look for the removed names when they are imported
     importlib.reload(importlib.import_module(module))
 

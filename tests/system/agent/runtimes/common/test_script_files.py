@@ -1,6 +1,7 @@
 """Tests of scripts that reach their shell in a file or a variable, against the same shell's `-c`."""
 
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Mapping
@@ -67,4 +68,6 @@ async def test_script_for_another_shell_stays_in_memory_if_the_step_has_secrets(
     text = 'realpath "$0"; basename "$0"; grep -c basename "$0"'
     end = await master.run(task(script(text, shell=("sh", "-e"), secrets=(StepSecret(name="key", variable="KEY"),))))
     assert end.result.state is State.SUCCEEDED, end.result.reason
-    assert master.stdout(end.attempt_id) == b"/memfd:step (deleted)\nscript\n1\n"
+    # conda's builds of Python lack `memfd_create`, and use a file without a name in shared memory.
+    file = rb"/memfd:step" if hasattr(os, "memfd_create") else rb"/dev/shm/#\d+"
+    assert re.fullmatch(file + rb" \(deleted\)\nscript\n1\n", master.stdout(end.attempt_id))

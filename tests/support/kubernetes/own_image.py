@@ -3,6 +3,7 @@
 import importlib.metadata
 import io
 import json
+import os
 import re
 import secrets
 import shutil
@@ -66,7 +67,10 @@ def _files_of(python: Path) -> dict[str, Path]:
     files = {name: file for name, file in files.items() if file.is_file() and not re.search(r"\.\./|\.pyc\.\d+$", name)}
     linking = [python, *(file for file in files.values() if file.suffix == ".so")]
     linked = subprocess.run(["ldd", *linking], capture_output=True, text=True, check=False).stdout
-    return files | {name: Path(name) for name in re.findall(r"\s(/\S+) \(", linked)}
+    libraries = {os.path.normpath(name): Path(name) for name in re.findall(r"\s(/\S+) \(", linked)}
+    # The image has no ld.so.cache, so its loader finds other libraries only by a run path or in a standard directory.
+    elsewhere = [file for name, file in libraries.items() if not name.startswith(("/lib", "/usr/lib", sys.base_prefix))]
+    return files | libraries | {f"/usr/lib/{file.name}": file for file in elsewhere}
 
 
 def _required_by(name: str) -> set[str]:

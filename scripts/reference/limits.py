@@ -55,7 +55,7 @@ _LIMITS: Final = {
     "Triggers and repositories": {
         "Schedules": "{SCHEDULES_OF_DEFINITION_MAX} per pipeline, {REPOSITORY_SCHEDULES_MAX} per repository, {SCHEDULES_MAX} per cluster",
         "Backfills": "{BACKFILL_TIMES_MAX} times each, {BACKFILL_PARALLEL_MAX} runs in parallel; a schedule keeps the results of {TIME_RESULTS_KEPT} times, and a project those of {FORMER_SCHEDULES_KEPT} removed schedules",
-        "Webhooks": "{WEBHOOKS_MAX} per cluster, {WEBHOOK_BODY_BYTES_MAX} per payload",
+        "Webhooks": "{WEBHOOKS_MAX} per cluster, {WEBHOOK_BODY_BYTES_MAX} and {JSON_DEPTH_MAX} levels of nesting per payload",
         "Chain of runs started by `after`": "{AFTER_DEPTH_MAX} runs",
         "Notifications": "{NOTICES_OF_DEFINITION_MAX} per pipeline, {RECEIVERS_MAX} channels per project",
         "Repositories": "{REPOSITORIES_MAX} per cluster, {FORGES_MAX} Git providers per project",

@@ -111,6 +111,13 @@ async def test_secrets_are_read_from_files_and_environment_variables(
     assert (await refusal(sources, "env:DB_PASSWORD")).code is Code.NOT_FOUND
 
 
+async def test_a_loop_of_links_does_not_hide_a_link_that_leads_outside(tmp_path: Path, sources: SecretSources) -> None:
+    (tmp_path / "private").write_text("hunter2")
+    (tmp_path / "kept/loop").symlink_to("loop")
+    (tmp_path / "kept/out").symlink_to("../private")
+    assert (await refusal(sources, "file:loop/../out")).code is Code.FORBIDDEN
+
+
 @pytest.mark.parametrize(
     ("place", "code", "words"),
     [

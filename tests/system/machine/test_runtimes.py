@@ -35,7 +35,12 @@ CONTRACT = [
     )
 ]
 #: Docker resolves the names of containers with an IPv4 packet filter, which the machine's kernel lacks.
-NEED_A_PACKET_FILTER = ("find_each_other_by_their_aliases", "service_is_ready_before", "service_that_exits_while")
+NEED_A_PACKET_FILTER = (
+    "find_each_other_by_their_aliases",
+    "service_is_ready_before",
+    "service_that_exits_while",
+    "services_can_open_as_many_files",
+)
 #: In user-mode Linux, starting a container takes more CPU time than this test tolerates.
 NEEDS_A_FAST_KERNEL = "cpu_and_memory_usage"
 #: These tests bind a directory of the agent's machine, which shares no files with the engine's. The tests with current

@@ -30,13 +30,15 @@ export function cellView(box, at, { task, x, y, width }, { tasks, chosen, focuse
   const { name, started_at: from, finished_at: to } = tasks[task]
   const state = stateOfTask(tasks[task])
   const time = isHit(tasks[task]) ? 'reused' : state !== 'skipped' && taken(from, to)
+  const shownTime = hasTimes(tasks) && time
   const isLeg = box.kind === 'call' || (box.kind === 'group' && name.startsWith(`${box.name}:`))
   return h('button', {
     key: `task ${name}`, class: ['cell', hasFailed(state) && 'is-failed', state === 'skipped' && 'is-skipped', box.kind === 'task' && 'is-single'], style: place(box.x + x, box.y + y, width, ROW), title: inText`${name}: ${wordOf(state)}`,
     tabindex: at === focused.box && focused.task === task ? 0 : -1, 'aria-current': task === chosen ? 'true' : null,
-    'aria-label': `${name}, ${wordOf(state)}`, on: { click: () => choose(at, task), focus: () => hold(at, task) },
+    // The label contains the visible text in one piece, so that voice control finds it (WCAG 2.5.3).
+    'aria-label': [name, shownTime, wordOf(state)].filter(Boolean).join(', '), on: { click: () => choose(at, task), focus: () => hold(at, task) },
   }, stateIcon(state), h('bdi', {}, isLeg ? name.slice(box.name.length + 1) : name),
-    time && hasTimes(tasks) ? h('span', { class: 'time' }, time) : null)
+    shownTime ? [' ', h('span', { class: 'time' }, shownTime)] : null)
 }
 
 // Everything that the graph says, in words and in the order of the definition.

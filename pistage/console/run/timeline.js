@@ -66,8 +66,9 @@ function rowView(task, spans, { bar, now, href }) {
       stepsOf(task).map((step, at) => bar(moment(step.started_at), moment(step.finished_at) ?? now, {
         key: `step ${at}`, class: ['step', `is-${colourOf(step.state)}`], title: inText`${step.name}: ${wordOf(step.state)}`,
       }))),
+    ' ',
     h('bdi', { class: 'quiet words' }, words),
-  ], { 'aria-label': inText`${task.name}, ${wordOf(task.state)}, ${words}` })
+  ], { 'aria-label': inText`${task.name}, ${words}, ${wordOf(task.state)}` }) // the visible text comes first (WCAG 2.5.3)
 }
 
 // The steps that are drawn below the bar of their task: one alone would only repeat it.

@@ -6,6 +6,7 @@ Folding collapses repeated tasks or a chain of tasks into one box. Layout and fo
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -241,7 +242,7 @@ async def test_a_call_is_one_group_that_opens(page: Page) -> None:
     await expect(page.locator(".graph .count")).to_have_text(["59/60, 1 failed"])
     await expect(page.locator(".graph .cell bdi")).to_have_text(["list", "7/put", "merge"])
     await page.locator(".graph .head").click()
-    await expect(page.get_by_role("button", name="each:0/get, succeeded")).to_be_visible()
+    await expect(page.get_by_role("button", name=re.compile(r"^each:0\/get, (.+, )?succeeded$"))).to_be_visible()
     await page.goto("/runs/made")
     rows = page.locator(".log-steps .entry > a bdi")
     await expect(rows).to_have_text(["list", "each (60 tasks)", "7 (2 tasks)", "get", "put", "merge"])

@@ -250,7 +250,7 @@ async def test_timeline_legend_lists_only_the_colors_in_use(page: Page) -> None:
     colours = "(spans) => spans.map((span) => getComputedStyle(span).backgroundColor)"
     named, drawn = [await page.locator(f"{part} .span").evaluate_all(colours) for part in (".legend", ".track")]
     assert named == drawn
-    await page.get_by_role("link", name="build, succeeded").click()
+    await page.get_by_role("link", name=re.compile(r"^build, .+, succeeded$")).click()
     await page.get_by_role("button", name="About this task").click()
     await expect(page.get_by_role("dialog")).to_contain_text("tag: <b>1.2</b>")
     await page.get_by_role("dialog").get_by_role("link", name="unit").click()
@@ -303,7 +303,7 @@ async def test_failed_matrix_opens_at_the_failed_job(page: Page) -> None:
     await expect(page.get_by_role("list", name="Tasks in the graph").get_by_role("listitem")).to_have_text(
         ["list: succeeded", "test: 3/4, 1 failed; after list", "report: succeeded; after test"]
     )
-    await page.locator(".graph").get_by_role("button", name="test:2, failed").click()
+    await page.locator(".graph").get_by_role("button", name=re.compile(r"^test:2, (.+, )?failed$")).click()
     await expect(page.get_by_role("heading", name="test:2")).to_be_visible()
 
 

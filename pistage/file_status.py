@@ -39,11 +39,16 @@ def is_symlink(path: Path) -> bool:
     return status is not None and stat.S_ISLNK(status.st_mode)
 
 
+def proves_absence(error: OSError) -> bool:
+    """Return whether an error of `stat` means that nothing is at the path."""
+    return error.errno in _ABSENT or getattr(error, "winerror", None) in _ABSENT_ON_WINDOWS
+
+
 def _status_of(path: Path, *, follow_symlinks: bool = True) -> os.stat_result | None:
     try:
         return path.stat(follow_symlinks=follow_symlinks)
     except OSError as error:
-        if error.errno in _ABSENT or getattr(error, "winerror", None) in _ABSENT_ON_WINDOWS:
+        if proves_absence(error):
             return None
         raise
     except ValueError:  # no file can have this name, for example because it contains NUL

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import unicodedata
@@ -11,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from pistage.file_status import is_dir, is_symlink
+from pistage.file_status import is_dir, is_symlink, proves_absence
 from pistage.value import Frozen
 
 #: File modes in Git's notation.
@@ -92,10 +93,11 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
             continue
         try:
             mode = os.lstat(f"{top}/{path}").st_mode  # building a Path would take longer than the system call
-        except PermissionError:  # the file may exist, so leaving it out would give an incomplete tree
-            raise
-        except OSError:
-            continue
+        except OSError as error:
+            # Git may track a name that is too long for this file system.
+            if proves_absence(error) or error.errno == errno.ENAMETOOLONG:
+                continue
+            raise  # the file may exist, so leaving it out would give an incomplete tree
         staged = listed.modes.get(path)  # the mode in Git's index; None for an untracked file
         if stat.S_ISLNK(mode):
             yield WorkingFile(path, LINK, os.readlink(os.fsencode(top / path)))  # noqa: PTH115 - exact target

@@ -56,15 +56,16 @@ def test_a_cluster_key_on_a_failing_disk_is_not_replaced(tmp_path: Path, monkeyp
     assert file.read_bytes() == before
 
 
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EIO])
 @pytest.mark.parametrize("forbidden", ["src", "src/main.py"])
 def test_an_inaccessible_file_is_not_left_out_of_a_working_tree(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forbidden: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forbidden: str, number: int
 ) -> None:
     (tmp_path / "src").mkdir()
     (tmp_path / "src/main.py").touch()
     none = frozenset()
     listed = TreeListing(
-        modes={"src/main.py": "100644"},
+        modes=dict.fromkeys(["src/main.py", "src/deleted.py", "x" * 300], "100644"),
         others=none,
         nested=none,
         sparse=none,
@@ -73,6 +74,6 @@ def test_an_inaccessible_file_is_not_left_out_of_a_working_tree(
         has_links=True,
     )
     assert [file.path for file in working_files(tmp_path, listed)] == ["src/main.py"]
-    fail_on(monkeypatch, tmp_path / forbidden, errno.EACCES)
-    with pytest.raises(PermissionError):
+    fail_on(monkeypatch, tmp_path / forbidden, number)
+    with pytest.raises(OSError, match=os.strerror(number)):
         list(working_files(tmp_path, listed))

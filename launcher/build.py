@@ -154,8 +154,8 @@ def runtime_of(host: Architecture, target: Architecture) -> Path:
         shutil.copy(tree / "LICENSES.txt", home)
         (home / "tree.zst").write_bytes(pack(tree, python))
         (home / "bytes").write_text(str(bytes_on_disk(tree) + (home / "libzstd.so").stat().st_size))
-        for used in (conda, tree, home / "sqlite", home / "wheels"):
-            shutil.rmtree(used, ignore_errors=True)
+        for used in (conda, tree, home / "wheels", *home.glob("sqlite")):
+            shutil.rmtree(used)
         (home / "done").touch()
     return home
 

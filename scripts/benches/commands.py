@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import argparse
 import os
-import select
 import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from pathlib import Path
 
@@ -65,16 +65,18 @@ def _time_commands(directory: Path, url: str, count: int, runtime: str) -> None:
 
 
 def time_command(argv: list[str], environ: dict[str, str], cwd: Path | None = None) -> tuple[float, float]:
-    """Seconds of time, and of the processor. SystemExit with its output if it fails."""
+    """Run a command, and return its wall time and CPU time in seconds. If it fails, exit with its output."""
     with tempfile.TemporaryFile() as output:
         started = time.perf_counter()
         process = subprocess.Popen(argv, env=environ, cwd=cwd, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
-        ending = os.pidfd_open(process.pid)
-        if not select.select([ending], [], [], _WAIT_S)[0]:
-            process.kill()
-        _, status, used = os.wait4(process.pid, 0)
-        taken = time.perf_counter() - started
-        os.close(ending)
+        # `wait4` has no timeout, and not every Python has `pidfd_open`.
+        deadline = threading.Timer(_WAIT_S, process.kill)
+        deadline.start()
+        try:
+            _, status, used = os.wait4(process.pid, 0)
+            taken = time.perf_counter() - started
+        finally:
+            deadline.cancel()
         process.returncode = os.waitstatus_to_exitcode(status)
         if process.returncode:
             output.seek(0)

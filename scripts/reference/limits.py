@@ -68,7 +68,7 @@ _LIMITS: Final = {
         "Secrets": "{SECRETS_MAX}, of {SECRET_BYTES_MAX} each",
         "Caches": "{CACHES_MAX}",
         "Debug shells": "{SHELLS_OF_ATTEMPT_MAX} per attempt, {SHELLS_OF_USER_MAX} per user, {SHELLS_MAX} per cluster",
-        "API request": "{REQUEST_BODY_BYTES_MAX}; {PAGE_MAX} items per page",
+        "API request": "{REQUEST_BODY_BYTES_MAX} and {REQUEST_DEPTH_MAX} levels of nesting; {PAGE_MAX} items per page",
         "Log readers on one master": "{READERS_MAX}",
     },
 }

@@ -23,9 +23,11 @@ from pistage.master.repositories.forges.interface import (
     PullRequestState,
 )
 from pistage.master.repositories.forges.request_queue import RequestQueue
+from pistage.master.repositories.remotes import Remotes
 from pistage.wire.git import GitRemote
 from tests.support.git.server import GitServer, WorkingTree, a_git_server
 from tests.support.master.fakes import Api, a_master
+from tests.support.master.repositories import NOWHERE
 from tests.support.master.users import propose
 
 FILE = ".pistage/ci.yaml"
@@ -149,8 +151,7 @@ async def a_watched(
         served.git("worktree", "add", "--force", str(directory / "tree"), "main")
         served.git("config", "core.bare", "true")
         watched = Watched(api, server, WorkingTree(directory / "tree"), FakeForge(GitRemote(url=url)))
-        remotes = api.master.context.remotes
-        remotes.remote_of, remotes.at_forge = watched.forge.remote_of, watched.forge.at_forge
+        _connect(api.master.context.remotes, watched.forge)
         about = {"project": "default", "owner": "cluster"}
         await propose(api, c.PutForge(**about, name="git", forge=Forge(kind=kind, url=server.url)))
         repository = Repository(url=url, forge="git", path="shop/prices")
@@ -158,3 +159,23 @@ async def a_watched(
         watched.id = (await propose(api, put))["id"]
         assert await watched.look() == []
         yield watched
+
+
+def _connect(remotes: Remotes, forge: FakeForge) -> None:
+    """Let the fake provider serve every repository except those that a test adds without refs.
+
+    Otherwise a poll of such a repository would find the watched repository's commits, and start runs of its own.
+    """
+    real_remote_of = remotes.remote_of
+    real_at_forge = remotes.at_forge
+
+    async def remote_of(repository: StoredRepository) -> GitRemote:
+        find = real_remote_of if repository.settings.url == NOWHERE else forge.remote_of
+        return await find(repository)
+
+    async def at_forge(repository: StoredRepository) -> Any:
+        find = real_at_forge if repository.settings.url == NOWHERE else forge.at_forge
+        return await find(repository)
+
+    remotes.remote_of = remote_of
+    remotes.at_forge = at_forge

@@ -174,7 +174,7 @@ async def test_no_remote_run_joins_the_pipelines_of_a_repository_with_its_name(t
         await a_project(api, "lab")
         await a_repository(api, "remote/shop/prices", project="lab")
         earlier = await clone.run(api)
-        namesake = await a_repository(api, "remote/shop/prices")  # the fake provider serves it the same commits
+        namesake = await a_repository(api, "remote/shop/prices", url=site.watched.forge.remote.url)
         site.watched.tree.commit({"who": "main"})
         await api.master.context.watcher.look_now(namesake)
         answers = [

@@ -146,6 +146,8 @@ def _pack_postgres(archive: Path) -> None:
     cp --remove-destination /bin/bash /usr/bin/setpriv root/usr/bin/; cp "$1" root/entrypoint
     tar -c "$pg" "${pg%/bin}"/lib/{plpgsql,dict_snowball}.so /usr/share/{postgresql,zoneinfo} | tar -x -C root
     cp -L --parents $(ldd "$pg"/* /bin/bash /usr/bin/setpriv | grep -oP '\s\K/\S+' | sort -u) root/
+    # Without a cache, the loader searches only the standard directories, and a newer GCC keeps its libraries elsewhere.
+    cp -r /etc/ld.so.conf* root/etc/; ldconfig -r root
     echo "listen_addresses = '*'" | tee -a root/usr/share/postgresql/*/postgresql.conf.sample
     ln -s "$pg" root/pg; ln -s ../run root/var/run
     printf 'root:x:0:0::/:/bin/sh\npostgres:x:999:999::/tmp:/bin/sh\n' >root/etc/passwd

@@ -53,7 +53,8 @@ _ENDS = "SELECT run_id, task, state, begun NOT NULL FROM deployment WHERE state 
 class DeployingWorld(World):
     """A history with deployments. In half of the seeds a rule lets every ref deploy.
 
-    A third of the seeds start before the command version that added releases, and raise it on the way.
+    A third of the seeds start before the command version that added releases. Most of those raise it on the way. The
+    others keep it, so that the scripted events at the end also check the rules of older masters.
 
     Simulated users choose from what Pistage lists, but no check relies on those lists.
     """
@@ -66,6 +67,7 @@ class DeployingWorld(World):
         self.truth = EnvironmentOracle(self.forge, self.reached, has_rule=self._has_rule)
         self.pauses = PauseOracle(self.leader, self.reached)
         self.leader.command_version = _RELEASED_VERSION if seed % 3 == 2 else versions.NEWEST
+        self._stays_old = seed % 9 == 8
         self.leader.on_apply = self._note_command
         self.leader.is_slow = lambda: not self._is_calm and self._rng.random() < 0.2
         self._paces: dict[str, float] = {}  # by run
@@ -165,7 +167,7 @@ class DeployingWorld(World):
             self._register(agent)
 
     def upgrade(self) -> None:
-        if self.leader.command_version < versions.NEWEST:
+        if self.leader.command_version < versions.NEWEST and not self._stays_old:
             assert self.leader.apply(c.RaiseVersion(command_version=versions.NEWEST)).error is None
             self.leader.command_version = versions.NEWEST
             self.reached["upgrade"] += 1

@@ -66,8 +66,9 @@ class DeployingWorld(World):
         self._has_rule, self._good = seed % 2 == 0, self.forge.commits[self.forge.refs[MAIN]].contents
         self.truth = EnvironmentOracle(self.forge, self.reached, has_rule=self._has_rule)
         self.pauses = PauseOracle(self.leader, self.reached)
-        self.leader.command_version = _RELEASED_VERSION if seed % 3 == 2 else versions.NEWEST
-        self._stays_old = seed % 9 == 8
+        starts_old = seed % 3 == 2
+        self.leader.command_version = _RELEASED_VERSION if starts_old else versions.NEWEST
+        self._stays_old = starts_old and seed // 3 % 3 == 2
         self.leader.on_apply = self._note_command
         self.leader.is_slow = lambda: not self._is_calm and self._rng.random() < 0.2
         self._paces: dict[str, float] = {}  # by run

@@ -6,6 +6,8 @@ import pytest
 
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.access import Role, UserKind
+from pistage.core.commands import versions
 from pistage.core.definition.templates.notice_summaries import message_of
 from pistage.core.machine.deployments import mark_history_unknown
 from pistage.core.machine.outcome import Transaction
@@ -155,6 +157,29 @@ async def test_an_upgrade_pauses_only_where_a_rollback_is_in_effect(is_fixed: bo
         await finish(shop, "fix")
     await order(shop, c.RaiseVersion(command_version=7))
     assert await pauses(shop) == ([] if is_fixed else ["rollback"])
+
+
+@pytest.mark.parametrize("version", [versions.ENVIRONMENT_RULES_SINCE - 1, versions.PAUSES_SINCE - 1])
+@pytest.mark.parametrize("starter", [UserKind.SERVICE, UserKind.LOCAL])
+async def test_masters_without_pauses_ask_before_a_service_replaces_a_rollback(version: int, starter: UserKind) -> None:
+    shop = await deployed("a", "b", version=version)
+    await shop.propose(c.AddUser(name="o", user_kind=starter, owner="cluster"))
+    await shop.propose(c.PutMember(project="default", user="o", role=Role.RUNNER, owner="cluster"))
+    await roll_back(shop, "back")
+    await finish(shop, "back")
+    await start(shop, "next")
+    questions = [message for (message,) in shop.db.execute("SELECT message FROM approval WHERE run_id = 'next'")]
+    if starter is UserKind.SERVICE:
+        assert len(questions) == 1
+        assert "It would replace the rollback" in questions[0]
+        assert shop.states("next") != {"ship": "queued"}
+        await decide(shop, "next")
+    else:
+        assert questions == []
+    await finish(shop, "next")
+
+    await start(shop, "later")
+    assert shop.states("later") == {"ship": "queued"}
 
 
 @pytest.mark.parametrize(

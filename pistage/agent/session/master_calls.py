@@ -94,12 +94,17 @@ class MasterCalls:
         deadline = loop.time() + wait_s
         backoff = BackoffDelay(_PAUSE_MIN_S, _PAUSE_MAX_S)
         failed: set[URL] = set()  # in this round
+        passed_over: set[URL] = set()  # since the last try
         while True:
             master = self._next_master(failed)
             try:
                 async with slot(master):
-                    if master != self._next_master(failed):  # the leader changed during the wait for a slot
+                    # The leader may have changed during the wait for a slot. Each master is passed over only once,
+                    # because the callback may also prefer another master with every call, to spread the load.
+                    if master not in passed_over and master != self._next_master(failed):
+                        passed_over.add(master)
                         continue
+                    passed_over.clear()
                     return await self._ask(master, method, path, body, answer_s)
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 reason = f"{master} does not answer: {str(error) or type(error).__name__}"

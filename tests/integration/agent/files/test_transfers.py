@@ -411,6 +411,26 @@ async def test_frozen_master_delays_only_the_downloads_that_it_has_received(
     assert frozen.calls["get"] == 8
 
 
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("listed", [1, 2])
+async def test_requests_are_sent_when_the_preferred_master_changes_with_every_lookup(
+    files: FakeFiles, stack: AsyncExitStack, count: int, listed: int
+) -> None:
+    masters = [URL(await stack.enter_async_context(served(files))) for _ in range(count)]
+    lookups = iter(range(1_000))  # so that an endless loop fails the test
+
+    def in_turn() -> list[URL]:
+        first = next(lookups)
+        return [masters[(first + offset) % count] for offset in range(listed)]
+
+    calls = await stack.enter_async_context(MasterCalls(in_turn, MasterAccess(token=TOKEN)))
+    requests = FileRequests(calls, wait_s=30.0)
+    name = block_of(b"data").name
+    files.blocks[name] = b"data"
+    assert await asyncio.gather(*(requests.get(name) for _ in range(20))) == [b"data"] * 20
+    assert files.calls["get"] == 20
+
+
 async def test_round_trip_time_follows_the_link_and_ignores_queues(files: FakeFiles, stack: AsyncExitStack) -> None:
     url = URL(await stack.enter_async_context(served(files)))
     calls = await stack.enter_async_context(MasterCalls(lambda: [url], MasterAccess(token=TOKEN)))

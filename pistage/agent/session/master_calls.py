@@ -115,8 +115,9 @@ class MasterCalls:
                 if refusal.details.get(PROVIDER_OUTAGE):
                     outage = refusal
             log.info("master=%s request failed: %s", master, reason)
+            has_failed_before = master in failed  # possible only if the callback lists other masters each time
             failed.add(master)
-            if failed.issuperset(self._masters()):  # the round is over
+            if has_failed_before or failed.issuperset(self._masters()):  # the round is over
                 failed.clear()
                 if outage is not None and not outlasts_outage:
                     raise outage

@@ -27,6 +27,7 @@ from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.core import limits
 from pistage.core.paths.selection import Selection
+from pistage.errors import PistageError
 from pistage.wire import new_id
 from pistage.wire.bundles import BundleEntry, block_of
 from pistage.wire.stored_files import CacheRequest, UploadRequest, pack_fields
@@ -429,6 +430,18 @@ async def test_requests_are_sent_when_the_preferred_master_changes_with_every_lo
     files.blocks[name] = b"data"
     assert await asyncio.gather(*(requests.get(name) for _ in range(20))) == [b"data"] * 20
     assert files.calls["get"] == 20
+
+
+@pytest.mark.parametrize("count", [2, 3, 4])
+async def test_request_gives_up_when_masters_that_are_listed_in_turn_are_all_down(count: int) -> None:
+    masters = []
+    for _ in range(count):
+        async with served(FakeFiles()) as url:
+            masters.append(URL(url))
+    lookups = iter(range(1_000))  # so that an endless loop fails the test
+    async with MasterCalls(lambda: [masters[next(lookups) % count]], MasterAccess(token=TOKEN)) as calls:
+        with pytest.raises(PistageError, match="does not answer"):
+            await calls.ask("GET", "/agent/v1/blocks/any", wait_s=1.0)
 
 
 async def test_round_trip_time_follows_the_link_and_ignores_queues(files: FakeFiles, stack: AsyncExitStack) -> None:

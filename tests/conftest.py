@@ -5,6 +5,7 @@ import gc
 import os
 import socket
 import sys
+from asyncio.sslproto import SSLProtocol, SSLProtocolState
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from typing import Any
@@ -55,6 +56,28 @@ def late_connections_are_closed() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(asyncio.SelectorEventLoop, "_accept_connection2", set_up_or_close)
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def closing_tls_connections_end_with_their_loop() -> Iterator[None]:
+    """Make every event loop release the TLS connections that were closed, but still wait for the peer's confirmation.
+
+    aiohttp does not wait for that confirmation when it closes a WebSocket, such as an agent's session. If the loop ends
+    first, the socket's `ResourceWarning` fails a later test. A connection that nobody has closed still warns.
+    """
+    close = asyncio.SelectorEventLoop.close
+    closing_states = (SSLProtocolState.FLUSHING, SSLProtocolState.SHUTDOWN)
+
+    def release_and_close(loop: Any) -> None:
+        for transport in list(loop._transports.values()):
+            protocol = transport.get_protocol()
+            if isinstance(protocol, SSLProtocol) and protocol._state in closing_states:
+                transport._call_connection_lost(None)
+        close(loop)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio.SelectorEventLoop, "close", release_and_close)
         yield
 
 

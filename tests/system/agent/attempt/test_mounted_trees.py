@@ -80,6 +80,10 @@ class Jobs:
 
 
 def workspace_of(attempt_id: str) -> Path:
+    """Return the mounted workspace of an attempt that has started a step.
+
+    Before the first step, the root of the overlay is briefly mounted too, and could be mistaken for the workspace.
+    """
     [workspace] = {one for one in mounts.below(Path("/")) if attempt_id in one.parent.name}
     return workspace
 
@@ -181,11 +185,11 @@ async def test_mounted_cache_from_a_clock_that_is_ahead_is_older_than_each_task(
     cache = Cache(paths=("m",), key="k")
     await jobs.run(script(f"{TREE}; touch -d '2099-01-01 00:00:00' m/large", cache=cache))
     look = script("touch source"), script("test source -nt m/large; test m/large -nt m/c/g", id="2", cache=cache)
-    held = replace(look[0], script="touch source; until [ -e go ]; do sleep 0.1; done")
+    held = replace(look[0], script="touch source; echo waits; until [ -e go ]; do sleep 0.1; done")
     earlier = await jobs.master.assign(task(held, look[1], shares_workspace=True))
-    await until(lambda: any(earlier.attempt_id in one.parent.name for one in mounts.below(Path("/"))))
+    await jobs.master.until(lambda: b"waits" in jobs.master.stdout(earlier.attempt_id))
     source = workspace_of(earlier.attempt_id) / "source"
-    await until(lambda: source.exists() and int(source.stat().st_mtime) + 1 < time.time())
+    await until(lambda: int(source.stat().st_mtime) + 1 < time.time())
     for _ in range(2):
         await jobs.run(*look)
     source.with_name("go").touch()

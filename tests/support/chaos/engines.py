@@ -58,12 +58,19 @@ class LiveEngine(OwnEngine):
     def harms(self) -> tuple[Harm, Harm]:
         """Return the engine faults. Logs may have gaps, because dockerd loses output that it has read but not
         written.
+
+        If a container exits just as dockerd stops, Docker loses its exit code and reports 255, so Pistage must retry
+        the task. A trial expects one attempt. Steps are therefore held until the engine is down for the last time.
         """
 
         async def away(number: signal.Signals, seconds: float) -> None:
             """Restart the engine repeatedly, because the effect of one outage depends on its timing."""
-            for _ in range(max(1, round(seconds / (_AWAY_S + _BACK_S)))):
+            outages = max(1, round(seconds / (_AWAY_S + _BACK_S)))
+            roots = await self._container_roots()
+            for outage in range(1, outages + 1):
                 await asyncio.to_thread(self._end, number)
+                if outage == outages:
+                    _release_steps(roots)
                 await asyncio.sleep(_AWAY_S)
                 await self.again()
                 await asyncio.sleep(_BACK_S)
@@ -75,9 +82,19 @@ class LiveEngine(OwnEngine):
             await away(signal.SIGKILL, seconds)
 
         return (
-            Harm("the engine is restarted", restart, 6.0, costs="engine"),
-            Harm("the engine is killed -9", kill, 6.0, costs="engine"),
+            Harm("the engine is restarted", restart, 6.0, costs="engine", holds_steps=True),
+            Harm("the engine is killed -9", kill, 6.0, costs="engine", holds_steps=True),
         )
+
+    async def _container_roots(self) -> list[Path]:
+        """Return the root directory of each running container, which stays reachable while the engine is down."""
+        roots = []
+        async with client_of(f"unix://{self.socket}") as client:
+            for container in await client.listed("containers", ["pistage.context"]):
+                inspected = await client.inspect(container["Id"])
+                if inspected is not None and inspected["State"]["Running"]:
+                    roots.append(Path(f"/proc/{inspected['State']['Pid']}/root"))
+        return roots
 
 
 @asynccontextmanager
@@ -91,3 +108,9 @@ async def a_live_engine() -> AsyncIterator[LiveEngine]:
         yield engine
     finally:
         await engine.remove()
+
+
+def _release_steps(roots: list[Path]) -> None:
+    for root in roots:
+        with suppress(FileNotFoundError):  # a shared container is not held, and may be gone
+            (root / log_faults.RELEASE_FILE).touch()

@@ -49,6 +49,8 @@ SHAPE: Final = Shape(
     runtimes=RUNTIMES,
 )
 SMALL_DISK_MB: Final = 2_000
+#: A held step does not exit until this file exists in the root directory of its container.
+RELEASE_FILE: Final = "released"
 _BEGINS_WITHIN_S = 240.0
 _ENDS_WITHIN_S = 400.0
 _ALIKE_WITHIN_S = 240.0
@@ -63,8 +65,11 @@ class Work:
     agent: str
     is_shared: bool = False
 
-    def definition(self) -> dict[str, Any]:
+    def definition(self, *, is_held: bool = False) -> dict[str, Any]:
+        """Return the pipeline. If `is_held`, a step in its own container waits for `RELEASE_FILE` before it exits."""
         wanted = {"agent": f"me={self.agent}"}
+        if is_held and self.agent == DOCKER and not self.is_shared:
+            wanted["run"] = f"{self.program.script}\nuntil [ -e /{RELEASE_FILE} ]; do sleep 0.1; done"
         return (self.program.shared() if self.is_shared else self.program.own()) | wanted
 
     @property
@@ -92,13 +97,14 @@ class Harm:
     """A fault.
 
     `do` injects it for a given time and repairs it; `seconds` is its full duration, and `costs` explains allowed log
-    gaps.
+    gaps. If `holds_steps` is true, steps in their own containers cannot exit until `do` releases them.
     """
 
     about: str
     do: Callable[[Scene, float], Awaitable[None]]
     seconds: float
     costs: str = ""
+    holds_steps: bool = False
 
 
 async def _kill_agent(scene: Scene, seconds: float) -> None:
@@ -212,7 +218,7 @@ async def trial(scene: Scene, harm: Harm, seconds: float, todo: Sequence[Work] =
     await until(group.is_whole, 240.0)
     began = time.monotonic()
     todo = todo or works(seconds)
-    run_ids = [await submit(group, work.definition()) for work in todo]
+    run_ids = [await submit(group, work.definition(is_held=harm.holds_steps)) for work in todo]
     for run_id in run_ids:
         await until(lambda run_id=run_id: _has_printed(group, run_id), _BEGINS_WITHIN_S)  # type: ignore[misc]
     scene.say(f"{harm.about} for {seconds:g} s")

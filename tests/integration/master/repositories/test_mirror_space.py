@@ -74,9 +74,13 @@ async def test_eviction_does_not_deadlock_with_a_waiting_fetch(tmp_path: Path, m
 async def test_eviction_is_counted_even_if_it_is_cancelled_during_the_removal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    async def cancel() -> None:
+        eviction.cancel()
+
     def cancel_while_removing(mirror: Path) -> None:
         monkeypatch.undo()
-        eviction.get_loop().call_soon_threadsafe(eviction.cancel)
+        # Without this wait, the thread and the eviction could both finish before the event loop runs `cancel`.
+        asyncio.run_coroutine_threadsafe(cancel(), eviction.get_loop()).result(timeout=30)
         shutil.rmtree(mirror)
 
     with a_small_disk(tmp_path / "mirrors", "3m") as disk:

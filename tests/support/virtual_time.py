@@ -92,8 +92,17 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     """
 
     def __init__(self, *, is_strict: bool = True) -> None:
+        self._is_strict = is_strict
         self._processes: list[asyncio.SubprocessTransport] = []
         super().__init__((_Selector if is_strict else _TolerantSelector)(self._is_busy))
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *arguments: Any) -> asyncio.Future[Any]:
+        job = super().run_in_executor(executor, func, *arguments)
+        # A job usually takes time through the round of I/O in which its thread wakes the loop. If the thread is
+        # already finished here, asyncio sets the result directly, so there is no such round.
+        if job.done() and not self._is_strict and not CLOCK.is_flowing:
+            CLOCK.jump(_IO_ROUND_S)
+        return job
 
     async def subprocess_exec(self, *arguments: Any, **options: Any) -> Any:
         with _working():

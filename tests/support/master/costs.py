@@ -46,6 +46,14 @@ def costs_of(replica: Replica) -> Iterator[Counter[str]]:
 
         patch.setattr(owner, name, counted)
 
+    run_in_executor = loop.run_in_executor
+
+    def count_direct_result(*arguments: Any) -> asyncio.Future[Any]:
+        """Count a thread that has finished at once, whose result asyncio sets without `call_soon_threadsafe`."""
+        job = run_in_executor(*arguments)
+        costs.update(hand_overs=int(job.done()))
+        return job
+
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("pistage.master.state.step_budget._CHECK_EVERY", 1)
         count(StepBudget, "_is_spent", "steps")
@@ -54,4 +62,5 @@ def costs_of(replica: Replica) -> Iterator[Counter[str]]:
         count(driver.state._db, "execute", "writes")
         count(driver.state._db, "executemany", "writes")
         count(loop, "call_soon_threadsafe", "hand_overs")
+        patch.setattr(loop, "run_in_executor", count_direct_result)
         yield costs

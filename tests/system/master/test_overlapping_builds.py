@@ -1,6 +1,5 @@
 """Overlapping pushes on two agents, which share the cached build directory of a real build tool."""
 
-import asyncio
 from pathlib import Path
 from random import Random
 
@@ -57,8 +56,9 @@ async def test_each_push_tests_its_own_program(tmp_path: Path, build: str) -> No
             commit = watched.tree.commit({**files, source: text % number, "delay": str(rng.choice([0, 0, 3, 6]))})
             expected[commit] = f"{number:02}\n"
             await watched.look()
-        rows = await watched.rows("SELECT id FROM run")
-        runs = [Ended(watched.api, one) for one in await asyncio.gather(*(watched.api.ended(id) for (id,) in rows))]
+        rows = await watched.rows("SELECT id FROM run ORDER BY number")
+        # The timeout of `ended` is meant for one run, so wait for the runs in the order in which they start.
+        runs = [Ended(watched.api, await watched.api.ended(id)) for (id,) in rows]
         assert {run.shown["git"]["commit"]: await run.file("test/said/said") for run in runs} == expected
         assert len(await watched.rows("SELECT DISTINCT agent_id FROM attempt")) == 2
         alone = await site.push({source: text % PUSHES, "delay": "0"})  # all earlier runs may have skipped the cache

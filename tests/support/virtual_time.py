@@ -97,11 +97,21 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         super().__init__((_Selector if is_strict else _TolerantSelector)(self._is_busy))
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *arguments: Any) -> asyncio.Future[Any]:
+        started_ns = CLOCK.now_ns()
         job = super().run_in_executor(executor, func, *arguments)
-        # A job usually takes time through the round of I/O in which its thread wakes the loop. If the thread is
-        # already finished here, asyncio sets the result directly, so there is no such round.
-        if job.done() and not self._is_strict and not CLOCK.is_flowing:
-            CLOCK.jump(_IO_ROUND_S)
+        if self._is_strict:
+            return job
+
+        # A job usually takes time through the round of I/O in which its thread wakes the loop. There is no such round
+        # if the thread finishes at once, or if the loop finds the result before the thread has woken it.
+        def take_time(_: object) -> None:
+            if CLOCK.now_ns() == started_ns and not CLOCK.is_flowing:
+                CLOCK.jump(_IO_ROUND_S)
+
+        if job.done():  # awaiting it does not yield, so a callback would run too late
+            take_time(job)
+        else:
+            job.add_done_callback(take_time)
         return job
 
     async def subprocess_exec(self, *arguments: Any, **options: Any) -> Any:

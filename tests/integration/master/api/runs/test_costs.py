@@ -21,6 +21,7 @@ from pistage.master.consensus.clock import MasterClock
 from tests.support.master.consensus.replicas import eventually
 from tests.support.master.costs import costs_of, without_clocks
 from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent, a_master, an_agent
+from tests.support.thread_jobs import run_job_that_finishes_at_once, run_job_that_finishes_later
 
 RUNS = 40  # enough runs that one-time startup work adds less than one operation per run
 NOWHERE_YAML = HELLO_YAML + "agent: {zone: nowhere}\n"
@@ -58,6 +59,14 @@ async def queue_up(api: Api, count: int) -> None:
     body = json.dumps({"definition": NOWHERE_YAML, "runs": [{}] * count})
     status, answer = await api.call("POST", "/api/v1/runs/batch", data=body)
     assert status == 201, answer
+
+
+@pytest.mark.parametrize("run_job", [run_job_that_finishes_at_once, run_job_that_finishes_later])
+async def test_a_job_in_a_thread_counts_as_one_handover(api: Api, run_job) -> None:
+    with costs_of(api.master.context.replica) as costs:
+        for _ in range(RUNS):
+            await run_job()
+    assert costs["hand_overs"] // RUNS == 1
 
 
 async def test_submission_costs_one_append_and_one_commit(api: Api) -> None:

@@ -112,5 +112,5 @@ async def a_live_engine() -> AsyncIterator[LiveEngine]:
 
 def _release_steps(roots: list[Path]) -> None:
     for root in roots:
-        with suppress(FileNotFoundError):  # a shared container is not held, and may be gone
-            (root / log_faults.RELEASE_FILE).touch()
+        # A shared container is not held. It may be gone, and its PID may belong to another process by now.
+        (root / log_faults.HOLD_FILE).unlink(missing_ok=True)

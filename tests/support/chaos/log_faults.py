@@ -49,8 +49,8 @@ SHAPE: Final = Shape(
     runtimes=RUNTIMES,
 )
 SMALL_DISK_MB: Final = 2_000
-#: A held step does not exit until this file exists in the root directory of its container.
-RELEASE_FILE: Final = "released"
+#: A held step creates this file in the root directory of its container, and does not exit until it is removed.
+HOLD_FILE: Final = "pistage-holds-this-step"
 _BEGINS_WITHIN_S = 240.0
 _ENDS_WITHIN_S = 400.0
 _ALIKE_WITHIN_S = 240.0
@@ -66,10 +66,10 @@ class Work:
     is_shared: bool = False
 
     def definition(self, *, is_held: bool = False) -> dict[str, Any]:
-        """Return the pipeline. If `is_held`, a step in its own container waits for `RELEASE_FILE` before it exits."""
+        """Return the pipeline. If `is_held`, a step in its own container exits only once `HOLD_FILE` is gone."""
         wanted = {"agent": f"me={self.agent}"}
         if is_held and self.agent == DOCKER and not self.is_shared:
-            wanted["run"] = f"{self.program.script}\nuntil [ -e /{RELEASE_FILE} ]; do sleep 0.1; done"
+            wanted["run"] = f"touch /{HOLD_FILE}\n{self.program.script}\nwhile [ -e /{HOLD_FILE} ]; do sleep 0.1; done"
         return (self.program.shared() if self.is_shared else self.program.own()) | wanted
 
     @property

@@ -346,7 +346,7 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 async def test_full_disk_fails_a_write_but_damages_no_tree(disk: Path, master, start_agent: StartAgent, caplog) -> None:
     jobs = Jobs(master, caplog)
-    # With any minimum, an agent that measures the disk just when it is full rejects tasks for the next few seconds.
+    # With a minimum above zero, an agent that measures the disk just when it is full rejects tasks for a few seconds.
     async with an_oci_agent(start_agent, disk, data_dir=disk / "agent", disk_free_min=0) as agent:
         files = (await jobs.artifact(f"{TREE}; head -c 40000000 /dev/zero >m/large", "m"),)
         expected = await jobs.copied(script(LIST), files=files)

@@ -13,7 +13,7 @@ import pytest
 
 from pistage.agent.runtimes.common.script_files import SCRIPT_ARGV
 from tests.support.e2e.counting import COUNTING, counted
-from tests.support.e2e.fleets import a_fleet, all_ended, attempts_of, connected, the_engine
+from tests.support.e2e.fleets import a_fleet, agents_of, all_ended, attempts_of, connected, the_engine
 from tests.support.e2e.own_engine import OwnEngine
 from tests.support.e2e.processes import output_of, until
 from tests.support.engine import require_engine
@@ -81,6 +81,8 @@ async def test_steps_under_a_killed_engine_get_their_real_result_or_a_retry(
         own_engine.kill()
         let_go(set(work_of) - set(staying))
         await until(lambda: set(counting(work_of)) == set(staying))
+        # Until the master knows of the outage, it may assign the task, which the agent returns as an extra attempt.
+        await until(lambda: is_outage_reported(api))
         late = await submit(api, LATE)
         printed = max([len(await output_of(api, run_id)) for run_id in staying])
         await own_engine.again()
@@ -114,6 +116,10 @@ async def submit(api: Api, definition: dict[str, Any]) -> str:
 
 async def have_printed(api: Api, run_ids: Iterable[str], size: int) -> bool:
     return all([len(await output_of(api, run_id)) >= size for run_id in run_ids])
+
+
+async def is_outage_reported(api: Api) -> bool:
+    return any(agent["refusal"] for agent in await agents_of(api))
 
 
 def let_go(run_ids: Iterable[str]) -> None:

@@ -7,6 +7,6 @@ and `cli` is the `pistage` command. See docs/internals/architecture.md.
 
 from pistage import former
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 former.install()

@@ -25,6 +25,7 @@ VERSIONS = {
 ADDED: dict[int, set[str]] = {
     7: {"git.simulated", "cache.is_exact_only", "cache.saving_step", "reports.is_strict", "split.names_relative"}
 }
+ADDED[9] = set()
 ADDED[8] = {"wait.date", "runs.reruns", "retry_run.warnings"}
 ADDED[8] |= {"put_secret.create_key", "events[finished].problem", "verdicts.refusal_problem"}
 ADDED[7] |= {"tasks.variants", "legs.variant"}

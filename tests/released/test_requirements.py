@@ -23,7 +23,7 @@ RECORDS = sorted(Path(__file__).parent.glob("requirements-*.json"))
 #: The last release that added a feature for each capability.
 RECORD_OF_0_6 = Path(__file__).with_name("requirements-6541a423f.json")
 #: The feature of each later release, and the release's command version.
-RELEASES = {Feature.RELEASE_0_7: 8}
+RELEASES = {Feature.RELEASE_0_7: 8, Feature.RELEASE_0_8: 9}
 #: The fields of tasks, newer than 0.6.0, for which any agent will do, with the reason.
 NOT_FOR_AGENTS = {
     "Matrix.computed": "agents get a job, which has no matrix",

@@ -1,7 +1,7 @@
 # See docs/operations/helm.md.
 
 # Required. Push a release's image to your registry, or build your own:
-#   scripts/binary && docker build -t registry.example.org/pistage:0.7.0 -f conf/deploy/Dockerfile .
+#   scripts/binary && docker build -t registry.example.org/pistage:0.8.0 -f conf/deploy/Dockerfile .
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []

@@ -21,7 +21,7 @@ from pistage.core.field_versions import versions_in
 #: The command version of the first release. A cluster stays at this version as long as any of its masters does.
 FIRST: Final = 1
 #: The newest version.
-NEWEST: Final = 8
+NEWEST: Final = 9
 #: From this version on, tasks can wait for approvals.
 APPROVALS_SINCE: Final = 4
 #: From this version on, runs of different external contributors are isolated, as are the caches of registered actions.
@@ -159,6 +159,8 @@ SELF_LINKS_SINCE: Final = 8
 CREATE_ONLY_SINCE: Final = 8
 #: From this version on, a run can have an uploaded working tree.
 REMOTE_RUNS_SINCE: Final = 8
+#: From this version on, plans record the rules that keep a failure from ending green; see `field_versions.Rule`.
+FAILURE_RULES_SINCE: Final = 9
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -268,6 +268,7 @@ class ApiContextBuilder:
             knows_parameters=lambda: replica.command_version >= versions.PLAN_PARAMETERS_SINCE,
             knows_computed_lists=lambda: replica.command_version >= versions.MATRIX_IDENTITY_SINCE,
             stores_errors=lambda: replica.command_version >= versions.STORED_ERRORS_SINCE,
+            knows_rules=lambda: replica.command_version >= versions.FAILURE_RULES_SINCE,
             is_strict=lambda project: project in directory.projects and directory.projects[project].is_strict,
         )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from pistage.core.field_versions import without_rules
 from pistage.core.notices import without_events
 from pistage.core.plans.plan import PROVIDER_TOKEN, Plan
 from pistage.core.plans.transforms import without_date, without_reuse
@@ -27,6 +28,11 @@ class MasterSupport(Frozen):
     parameters: Callable[[], bool]  # `Plan.parameters`
     computed_lists: Callable[[], bool]  # `Matrix.computed`
     errors: Callable[[], bool]  # `Plan.errors`
+    rules: Callable[[], bool]  # the fields that are a `field_versions.Rule`
+
+    def without_unsupported_rules(self, plan: Plan) -> Plan:
+        """Turn off the rules of this release until every master supports them."""
+        return plan if self.rules() else without_rules(plan)
 
     def without_unsupported_events(self, plan: Plan) -> Plan:
         """Drop the notification events that an older master in the cluster does not support.

@@ -302,6 +302,7 @@ class Planner:
         knows_parameters: Callable[[], bool] = lambda: True,
         knows_computed_lists: Callable[[], bool] = lambda: True,
         stores_errors: Callable[[], bool] = lambda: True,
+        knows_rules: Callable[[], bool] = lambda: True,
         is_strict: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self._state_path = state_path  # changes when a snapshot is installed
@@ -320,6 +321,7 @@ class Planner:
             parameters=knows_parameters,
             computed_lists=knows_computed_lists,
             errors=stores_errors,
+            rules=knows_rules,
         )
         self._queue = PlanningQueue(self._run_jobs)
         self._yaml_cache: BoundedCache[YamlText] = BoundedCache(limits.RECENT_PLANS_BYTES_MAX)
@@ -445,7 +447,8 @@ class Planner:
         for plan in made.plans:
             self._supports.refuse_unsupported_keys(plan)
         await self._store_secrets(made.secrets, project, owner)
-        return replace(made, plans=tuple(map(self._supports.without_unsupported_reuse_and_date, made.plans)))
+        plans = map(self._supports.without_unsupported_rules, made.plans)
+        return replace(made, plans=tuple(map(self._supports.without_unsupported_reuse_and_date, plans)))
 
     async def lint(self, submission: Submission, project: str) -> Lint:
         """Return the diagnostics for a pipeline file that do not depend on parameter values."""
@@ -567,7 +570,7 @@ class Planner:
             secret_suffix=None if self._secret_keeper is None else self._secret_keeper.name,
         )
         self._supports.refuse_unsupported_keys(planned.plan)
-        plan = self._with_run_options(planned.plan, submission)
+        plan = self._with_run_options(self._supports.without_unsupported_rules(planned.plan), submission)
         if submission.mounts and _is_text_of_action(text, plan.name, actions):
             plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
         if submission.is_stored:

@@ -186,6 +186,16 @@ def warn_if_nothing_ran(run: Run) -> None:
         stdio.print_message("nothing ran: every step was skipped", fg="yellow")
 
 
+def has_done_work(run: Run) -> bool:
+    """Return whether a finished run has run a step or reused a result."""
+    for task in run["tasks"]:
+        steps = (step for attempt in task.get("attempts") or [] for step in attempt.get("steps") or [])
+        is_reused = bool(task.get("kept_from")) and task["state"] == "succeeded"
+        if is_reused or any(step["state"] != "skipped" for step in steps):
+            return True
+    return False
+
+
 def exit_code(run: Run) -> int:
     """Return 0 if the run succeeded, 3 if it was cancelled, and 1 otherwise."""
     return EXIT_CODES.get(run["state"], 1)

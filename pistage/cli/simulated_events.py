@@ -58,9 +58,12 @@ class EventChoice:
     is_draft: bool = False
     labels: tuple[str, ...] = ()
 
-    def applied_to(self, commit: Commit) -> Commit:
-        """Return the working tree `commit` with the chosen event. Raises PistageError `usage`."""
-        simulated = self.context if self.event is None else self._parse_event(self.event, commit)
+    def applied_to(self, commit: Commit, *, is_remote: bool = False) -> Commit:
+        """Return the working tree `commit` with the chosen event. Raises PistageError `usage`.
+
+        With `is_remote`, the merge base of a pull request is left to the masters.
+        """
+        simulated = self.context if self.event is None else self._parse_event(self.event, commit, is_remote=is_remote)
         return replace(commit, git=replace(commit.git, simulated=simulated))
 
     def skipped_failures(self, run: Run, only: Sequence[str]) -> Iterator[str]:
@@ -80,7 +83,7 @@ class EventChoice:
             if not _has_started(step, _steps_of(run, task["name"])):
                 yield f"step {step['id']} of task {task['name']!r}"
 
-    def _parse_event(self, event: str, commit: Commit) -> SimulatedEvent:
+    def _parse_event(self, event: str, commit: Commit, *, is_remote: bool) -> SimulatedEvent:
         """Build the event for a value of `--event`, such as "push:main"."""
         kind, _, name = event.partition(":")
         if kind not in set(git_plans.GitEvent):
@@ -92,7 +95,8 @@ class EventChoice:
         pull_request = simulated.pull_request
         if pull_request is None:
             return simulated
-        base = merge_base(commit.git, pull_request.base) if kind == git_plans.GitEvent.PULL_REQUEST else ""
+        has_own_base = kind == git_plans.GitEvent.PULL_REQUEST and not is_remote
+        base = merge_base(commit.git, pull_request.base) if has_own_base else ""
         pull_request = replace(pull_request, is_draft=self.is_draft, labels=self.labels, base_commit=base)
         return replace(simulated, pull_request=pull_request)
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pistage.agent.files.chunking import index_by_path
 from pistage.agent.files.uploads import BlockUpload
 from pistage.agent.files.window import TransferWindow
+from pistage.cli.local.packed_history import MergeBase
 from pistage.cli.local.packed_tree import PackedTree, TreeChangedError, pack_tree
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.meter import progress_meter
@@ -52,6 +53,14 @@ class TreeSource(Frozen):
     git: GitFacts
     remote: str
     checkouts: Collection[Checkout]
+    base: MergeBase | None = None
+
+
+class SentTree(Frozen):
+    """The digest of an uploaded tree's bundle, and the commit that has its files."""
+
+    bundle: str
+    commit: str
 
 
 class TreeUpload:
@@ -63,8 +72,8 @@ class TreeUpload:
         self._limit = limit
         self._told: set[str] = set()
 
-    def send(self) -> str:
-        """Upload what the masters lack, and return the bundle's digest. Call it outside an event loop.
+    def send(self) -> SentTree:
+        """Upload what the masters lack. Call it outside an event loop.
 
         Raises PistageError `too_large` before anything is sent if the tree exceeds the limit.
         """
@@ -75,10 +84,12 @@ class TreeUpload:
                 self._tell("note: files changed during the upload; reading them again")
         return asyncio.run(self._send())
 
-    async def _send(self) -> str:
+    async def _send(self) -> SentTree:
         source = self._source
         top = Path(source.git.directory)
-        packing = pack_tree(top, source.git, source.checkouts, source.remote, check_sizes=self._check_sizes)
+        packing = pack_tree(
+            top, source.git, source.checkouts, source.remote, base=source.base, check_sizes=self._check_sizes
+        )
         async with AsyncExitStack() as stack:
             # Close each progress meter before printing a message. Otherwise the message would be mixed into its line.
             with progress_meter() as progress:
@@ -95,7 +106,7 @@ class TreeUpload:
                 with closing(sender):
                     bundle = await _send_bundle(sender, packed)
         stdio.print_message(f"uploaded {size_text(sender.sent_bytes)} for a working tree of {size_text(packed.size)}")
-        return bundle
+        return SentTree(bundle=bundle, commit=packed.commit)
 
     def _check_sizes(self, sizes: Mapping[str, int]) -> None:
         limit = self._limit

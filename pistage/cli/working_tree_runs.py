@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.tree_paths import relative_path
-from pistage.cli.local.working_tree import for_file, read_tree, reason_to_leave_out, with_name
+from pistage.cli.local.working_tree import for_file, read_tree, reason_to_leave_out, with_name, with_tree_commit
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.simulated_events import EventChoice
 from pistage.config.client import ClientConfig
@@ -17,6 +17,7 @@ from pistage.config.layers import Config
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.errors import Code, PistageError
 from pistage.file_status import is_file
+from pistage.value import replace
 
 if TYPE_CHECKING:
     from pistage.client import Run
@@ -44,7 +45,7 @@ def chosen_files(
     *,
     has_options: bool,
     choice: EventChoice | None = None,
-    is_remote: bool = False,
+    remote_default_branch: str | None = None,
 ) -> TreeFiles:
     """Select which pipeline files of a local working tree to run.
 
@@ -52,9 +53,11 @@ def chosen_files(
     of the current branch would trigger. Print the commit that will run and the skipped files.
 
     Raises PistageError `usage` if no file is selected. `has_options` means that the user gave an option that applies to
-    a single file, such as `--with`. Selecting several files is then an error too. With `is_remote`, the files will run
-    on the configured cluster instead of this machine.
+    a single file, such as `--with`. Selecting several files is then an error too. With `remote_default_branch`, the
+    files will run on the configured cluster instead of this machine. It is the default branch of the cluster's
+    repository, or "" if the cluster does not know it yet.
     """
+    is_remote = remote_default_branch is not None
     choice = choice or EventChoice()
     cluster = config if is_remote else _of_this_machine(config, is_like_run=choice.run is not None)
     named = named or choice.file
@@ -62,9 +65,12 @@ def chosen_files(
         raise PistageError(
             Code.NOT_FOUND, f"--like: this working tree has no {named!r}", hint="check out the run's commit"
         )
-    tree = choice.applied_to(read_tree(top, named))
+    tree = read_tree(top, named)
+    if remote_default_branch:
+        tree = replace(tree, git=replace(tree.git, default_branch=remote_default_branch))
+    tree = choice.applied_to(tree, is_remote=is_remote)
     if not is_remote:
-        tree = with_name(tree, LocalDataDir(cluster.settings.data_dir).agent_dir)
+        tree = with_name(with_tree_commit(tree), LocalDataDir(cluster.settings.data_dir).agent_dir)
     commits = {shown_path(top, file): for_file(tree, file) for file in ([named] if named else tree.pipelines)}
     _say(_about_tree(tree))
     if not is_remote:

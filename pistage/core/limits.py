@@ -371,6 +371,7 @@ COMMIT_FILES_MAX: Final = 100  # pipeline files per commit
 COMMIT_FILES_BYTES_MAX: Final = 2 * MIB  # total size of a commit's pipeline files
 COMMIT_MESSAGE_CHARS_MAX: Final = 4_000  # longer messages are truncated
 CHANGED_PATHS_MAX: Final = 10_000  # with more changed paths, every `paths` filter matches
+TREE_ANCESTORS_MAX: Final = 1_000  # commits of a working tree's history that may be the merge base of a remote run
 HEADS_MAX: Final = 50_000  # branches and tags per repository
 # Rate limit on a repository's events that start runs; its tags and its forks each have a separate allowance of this
 # size.

@@ -7,7 +7,7 @@ import os
 import stat
 import unicodedata
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -111,6 +111,31 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
             yield WorkingFile(path, SUBMODULE)
 
 
+def absent_files(listed: TreeListing, present: Collection[str]) -> list[WorkingFile]:
+    """Return the tracked files that are not on disk, but that Git does not take for deleted, as in a sparse checkout.
+
+    `present` has the paths on disk. A file is left out if one of them has taken its place or that of a parent. A link
+    has no `target` yet.
+    """
+    absent = (listed.sparse | listed.assumed).difference(present)
+    if not absent:
+        return []
+    directories = {parent for path in present for parent in _parents_of(path)}
+    return [
+        WorkingFile(path, listed.modes[path])
+        for path in sorted(absent - directories)
+        if not any(parent in present for parent in _parents_of(path))
+    ]
+
+
+def flagged_files(listed: TreeListing, present: Iterable[WorkingFile]) -> frozenset[str]:
+    """Return the regular files on disk whose edits Git overlooks, for the flag assume-unchanged or skip-worktree."""
+    flagged = listed.sparse | listed.assumed
+    regular = {REGULAR, EXECUTABLE}
+    # A path that is a regular file on disk may still be a link or a submodule in the index.
+    return frozenset(path for path, mode, _ in present if path in flagged and {mode, listed.modes[path]} <= regular)
+
+
 def is_link_target(target: bytes) -> bool:
     """Return whether a symbolic link can have this target."""
     return 0 < len(target) <= _TARGET_BYTES_MAX and b"\0" not in target
@@ -135,6 +160,11 @@ def colliding_paths(top: Path, paths: Iterable[str]) -> list[str]:
                     by_name_and_inode[folded, status.st_ino].append(path)
     collisions = [group for group in by_name_and_inode.values() if len(group) > 1]
     return sorted(path for group in collisions for path in group)
+
+
+def _parents_of(path: str) -> Iterator[str]:
+    while path := path.rpartition("/")[0]:
+        yield path
 
 
 def _tag_mode_and_path(row: str) -> tuple[str, str, str]:

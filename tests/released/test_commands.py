@@ -53,6 +53,7 @@ ADDED[8] |= {"matrix.computed", "call.computed", "resolutions.notes"}
 ADDED[8] |= {f"put_{kind}.create_key" for kind in ("action", "environment", "member", "project", "queue")}
 ADDED[8] |= {f"put_{kind}.create_key" for kind in ("receiver", "retention", "schedules", "webhook")}
 ADDED[8] |= {"git.remote", "plan.withheld", "plans.withheld", "submit_run.tree_files", "submit_run.tree_size"}
+ADDED[9] |= {"git.tree_commit", "remote.base_commit", "checkout.has_tree_commit"}
 ADDED[8] |= {"plan.errors", "plans.errors", "note_repository.pipelines"}
 ADDED[8] |= {"link_account.is_self", "unlink_account.keeps_link"}
 ADDED[6] = {

@@ -8,7 +8,7 @@ each repository (see `pistage.wire.uploaded_tree`):
 
 - `listing` maps the path of each working file to a "row", such as `100644 blob ID`. It becomes Git's index, so all
   working files are staged.
-- `committed` has the rows in which HEAD differs from the listing.
+- `committed` has the rows in which HEAD differs from the listing, as in a submodule with edits.
 - `refs-DEPTH` and `pack-DEPTH` have the refs and Git objects for a history of that depth.
 
 The packs omit the objects that can be computed from the working files and listings. The agent rebuilds those in a pack

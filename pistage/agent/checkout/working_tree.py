@@ -6,6 +6,7 @@ Nothing is written to the working tree or its repository.
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Iterable
 from pathlib import Path
 
 from pistage.agent.checkout.files import CheckoutFiles, refusal
@@ -13,13 +14,13 @@ from pistage.agent.checkout.history import CheckoutRepository, add_history, writ
 from pistage.background import run_in_thread
 from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
 from pistage.core.repositories.submodule_urls import public_url, submodule_url
-from pistage.git.history import is_commit_name
+from pistage.git.history import History, is_commit_name
 from pistage.git.local_repository import LocalRepository, LocalSubmodules, describe_gaps
 from pistage.git.working_files import (
     EXECUTABLE,
     LINK,
     SUBMODULE,
-    TreeListing,
+    WorkingFile,
     colliding_paths,
     list_tree,
     working_files,
@@ -38,15 +39,14 @@ class WorkingTreeSource:
         self._timeout_s = timeout_s
 
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
-        if git.commit and not is_commit_name(git.commit):
+        if not all(map(is_commit_name, filter(None, (git.commit, git.tree_commit)))):
             raise refusal("the commit id is not valid")
         main = CheckoutRepository(branch=git.branch, default_branch=git.default_branch)
-        waiting = [_WaitingRepository(place=main, commit=git.commit, depth=checkout.depth)]
+        waiting = [_WaitingRepository(place=main, commit=git.commit, depth=checkout.depth, planned=git.tree_commit)]
         for repository in waiting:  # submodules are appended during the loop
             place = repository.place
             tree = LocalRepository(self._top / place.prefix, self._timeout_s)
-            own_checkout = replace(checkout, depth=repository.depth)
-            submodules = await _add_repository(files, tree, place, repository.commit, own_checkout)
+            submodules = await _add_repository(files, tree, repository, checkout)
             for path, is_shallow in submodules.items():
                 head = await LocalRepository(tree.top / path, self._timeout_s).head()
                 below = CheckoutRepository(prefix=f"{place.prefix}{path}/")
@@ -60,24 +60,33 @@ class _WaitingRepository(Frozen):
     place: CheckoutRepository
     commit: str
     depth: int
+    planned: str = ""  # `GitFacts.tree_commit`; without it, the edits are only staged
 
 
 async def _add_repository(
-    files: CheckoutFiles, tree: LocalRepository, place: CheckoutRepository, commit: str, checkout: Checkout
+    files: CheckoutFiles, tree: LocalRepository, repository: _WaitingRepository, checkout: Checkout
 ) -> dict[str, bool]:
     """Add the working files of one local repository to the checkout, and build a `.git` directory.
 
     Return the repository's submodules, which the caller must add next. The result maps each submodule's path to whether
     the submodule is shallow.
     """
+    place = repository.place
     listed = await list_tree(tree.git)
-    copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)
+    present = await run_in_thread(list, working_files(tree.top, listed))
+    copied = {one.path for one in present}
     scratch = Path(tempfile.mkdtemp(dir=files.scratch))
-    history = await tree.history(commit, checkout.depth, (BRANCHES, TAGS, "refs/remotes/"))
-    # Stage the copied files in a private index. From here on, `tree.git` writes its index and new objects to `scratch`
-    # instead of the user's repository. `write-tree` gives the id of the staged tree.
-    await tree.stage(scratch, listed, copied)
-    history = replace(history, staged=(await tree.git("write-tree")).decode().strip())
+    # From here on, `tree.git` writes its index and new objects to `scratch` instead of the user's repository.
+    staged = await tree.stage_tree(scratch, listed, present)
+    overlooked = await tree.edited(staged)
+    if staged.absent:
+        await tree.fetch_files_of_head(scratch)
+    restored = await tree.restore(overlooked | {one.path for one in staged.absent}, listed, scratch / "files")
+    await run_in_thread(
+        _add_files, files, tree.top, place.prefix, [one for one in present if one.path not in overlooked]
+    )
+    await run_in_thread(_add_files, files, scratch / "files", place.prefix, restored)
+    history = await _history_with_edits(tree, repository)
     await write_history(tree.git, history, scratch)
     submodules = await tree.submodules(listed, copied) if checkout.has_submodules else LocalSubmodules()
     origin = public_url(await tree.setting("remote.origin.url"))
@@ -89,22 +98,31 @@ async def _add_repository(
     files.remarks += describe_gaps(
         place.prefix,
         listed,
-        copied,
         colliding=await run_in_thread(colliding_paths, tree.top, copied),
         unfetched=submodules.unfetched,
         pointers=pointers if checkout.has_lfs else (),
         is_short=history.is_short,
+        overlooked=overlooked,
     )
     return {path: submodules.is_shallow(path) for path in submodules.fetched}
 
 
-def _add_files(files: CheckoutFiles, top: Path, prefix: str, listed: TreeListing) -> set[str]:
-    """Add the paths in `listed` from the local working tree at `top` to the checkout, under `prefix`.
+async def _history_with_edits(tree: LocalRepository, repository: _WaitingRepository) -> History:
+    """Select the history of a repository whose files are staged."""
+    staged = (await tree.git("write-tree")).decode().strip()
+    planned = repository.planned
+    commit = await tree.commit(staged, repository.commit) if planned else repository.commit
+    history = await tree.history(commit, repository.depth, (BRANCHES, TAGS, "refs/remotes/"))
+    refs = dict(history.refs)
+    if planned not in {"", commit, repository.commit}:
+        # The files were edited after the run was planned, as before a retry. `.git.commit` must still name them.
+        refs[f"refs/replace/{planned}"] = commit
+    return replace(history, staged=staged, refs=refs)
 
-    Paths that no longer exist are skipped. Return those that were added.
-    """
-    added = set()
-    for path, mode, target in working_files(top, listed):
+
+def _add_files(files: CheckoutFiles, top: Path, prefix: str, entries: Iterable[WorkingFile]) -> None:
+    """Add `entries` from the directory `top` to the checkout, under `prefix`."""
+    for path, mode, target in entries:
         files.add_parents(prefix + path)
         if mode == LINK:
             files.add_link(prefix + path, target)
@@ -112,5 +130,3 @@ def _add_files(files: CheckoutFiles, top: Path, prefix: str, listed: TreeListing
             files.add_directory(prefix + path)
         else:  # the user may edit the file in place, so `may_change` has it copied instead of hard-linked
             files.add_file(prefix + path, top / path, is_executable=mode == EXECUTABLE, may_change=True)
-        added.add(path)
-    return added

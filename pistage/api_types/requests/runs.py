@@ -52,6 +52,9 @@ def _commit_prefix(text: str) -> str:
     return text
 
 
+_CommitId = Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})$")]
+
+
 class RemoteTreeBody(Body):
     """The repository that an uploaded working tree is a clone of, and the digest of the uploaded bundle.
 
@@ -60,6 +63,10 @@ class RemoteTreeBody(Body):
 
     repository: Annotated[_GitName, Meta(min_length=1)]
     bundle: Annotated[str, Meta(pattern="^([0-9a-f]{64})?$")] = ""
+    # The newest commits in the tree's history, among which the masters look for the merge base.
+    ancestors: Annotated[tuple[_CommitId, ...], Meta(max_length=limits.TREE_ANCESTORS_MAX)] = ()
+    # The command starts several runs, and checks that one of them runs a step. This run then need not.
+    has_siblings: bool = False
 
 
 class TreeFactsBody(Body):
@@ -68,6 +75,8 @@ class TreeFactsBody(Body):
     files: dict[_GitName, Annotated[str, Meta(max_length=limits.COMMIT_FILES_BYTES_MAX)]] = field(default_factory=dict)
     # A full commit id (SHA-1 or SHA-256), or empty.
     commit: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")] = ""
+    # The commit that `git add -A && git commit` would make, which tasks see as HEAD.
+    tree_commit: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")] = ""
     # The name by which the local agent finds the working tree. It is not a Git tree id.
     tree: Annotated[str, Meta(max_length=100, pattern="^[^/]*$")] = ""
     branch: _GitName = ""

@@ -8,7 +8,9 @@ A file is normally sent as it is on disk. In these cases, it is sent as Git chec
 - The file is managed by LFS. It is sent as its pointer, and its real content is sent separately if a task wants it.
 - Another clean filter changes the file, and may encrypt it. `git push` would not reveal the content on disk either.
 - The file is "overlooked": it has the flag assume-unchanged or skip-worktree. `git push` would not reveal its edits.
-- The file has the attribute `eol=crlf`. It is sent with CRLF, as in a clone, even if an editor has saved it with LF.
+- The file is outside a sparse checkout, so it is not on disk.
+- A checkout rewrites the file, for the attribute `eol=crlf`, `ident` or `working-tree-encoding`. It is sent as in a
+  clone, whichever line endings it has on disk.
 
 A listing maps each path to a row of the form `MODE TYPE OBJECT_ID`. A scan compares each file with its staged blob, and
 gives a `BlobMatch`:
@@ -32,7 +34,7 @@ from pistage.background import run_in_thread
 from pistage.cli.local.packed_files import BlobMatch, ScannedFile, TreeChangedError, scan_file, size_of
 from pistage.core.paths.display import display_path
 from pistage.errors import Code, PistageError
-from pistage.git.local_repository import LocalRepository
+from pistage.git.local_repository import LocalRepository, StagedTree
 from pistage.git.objects import Listing, id_in, object_id, parse_listing, row_of, tree_objects
 from pistage.git.working_files import LINK, SUBMODULE, TreeListing, WorkingFile, is_link_target
 from pistage.value import Frozen
@@ -44,35 +46,24 @@ _LFS: Final = "lfs"
 class UnreadFiles(Frozen):
     """The entries of a working tree, before any file is read.
 
-    `sizes` lacks the LFS files if no task wants their contents. `filters` has the name of each file's filter, and
-    `overlooked` has the files with the flag assume-unchanged or skip-worktree.
+    `sizes` lacks the LFS files if no task wants their contents. `filters` has the name of each file's filter.
     """
 
     entries: Mapping[str, WorkingFile]
     sizes: Mapping[str, int]
     filters: Mapping[str, str]
-    overlooked: frozenset[str]
 
 
-async def find_files(
-    repository: LocalRepository, listed: TreeListing, entries: Mapping[str, WorkingFile], *, has_lfs: bool
-) -> UnreadFiles:
-    """Collect the sizes, filters and flags of files without reading them.
+async def find_files(repository: LocalRepository, entries: Mapping[str, WorkingFile], *, has_lfs: bool) -> UnreadFiles:
+    """Collect the sizes and filters of files without reading them.
 
-    `entries` has the paths to send, as they are on disk. `listed` has their modes and flags in the user's index.
-    `has_lfs` means that a task wants the real contents of LFS files.
+    `entries` has the paths to send, as they are on disk. `has_lfs` means that a task wants the real contents of LFS
+    files.
     """
     regular = [path for path, entry in entries.items() if entry.mode not in _NOT_REGULAR]
     filters = await repository.filters_of(regular)
     wanted = [path for path in regular if has_lfs or filters.get(path) != _LFS]
-    flagged = (listed.assumed | listed.sparse).intersection(regular)
-    return UnreadFiles(
-        entries=entries,
-        sizes=await run_in_thread(_sizes, repository.top, wanted),
-        filters=filters,
-        # A path that is a regular file on disk may still be a link or a submodule in the index.
-        overlooked=frozenset(path for path in flagged if listed.modes[path] not in _NOT_REGULAR),
-    )
+    return UnreadFiles(entries=entries, sizes=await run_in_thread(_sizes, repository.top, wanted), filters=filters)
 
 
 class StagedFiles:
@@ -86,7 +77,9 @@ class StagedFiles:
     def __init__(self, repository: LocalRepository, algorithm: str, found: UnreadFiles) -> None:
         self._repository = repository
         self._found = found
-        self._with_crlf: set[str] = set()
+        self._staged = StagedTree(absent=(), flagged=frozenset())
+        self._absent: list[WorkingFile] = []  # with the targets of links
+        self._rewritten: set[str] = set()  # the files that a checkout writes differently from their blobs
         self.algorithm = algorithm
         self.listing: Listing = {}
         self.files: dict[str, ScannedFile] = {}
@@ -95,7 +88,11 @@ class StagedFiles:
     async def scan(self, listed: TreeListing, head: Listing, scratch: Path) -> None:
         """Stage and read the files. `head` is the listing of HEAD, and `scratch` is a temporary directory."""
         await self._stage_object_ids(listed, scratch)
-        self._with_crlf = set(await self._repository.paths_with("eol=crlf"))
+        self._rewritten = {
+            *await self._repository.paths_with("eol=crlf"),
+            *await self._repository.paths_with("ident"),
+            *await self._repository.values_of("working-tree-encoding", map(os.fsdecode, self.listing)),
+        }
         self.files = await run_in_thread(self._compare_with_blobs, self._repository.top, self._found.sizes)
         # Storing a blob makes Git read the file again, so store only those that are not available otherwise.
         candidates = {*self.files, *self._found.filters}
@@ -103,6 +100,8 @@ class StagedFiles:
             await self._store_blobs(lacking_blob)
         self.lfs = {path: file for path, file in self.files.items() if self._is_lfs_content(path, file)}
         await self._check_out_staged_versions(into=scratch / "files")
+        if self._staged.absent:
+            await self._check_out_absent_files(listed, scratch)
 
     def checked_links(self) -> dict[str, bytes]:
         """Return the target of each symbolic link, by path.
@@ -110,7 +109,7 @@ class StagedFiles:
         Raise TreeChangedError if a path has become a link or a submodule since it was found, or has ceased to be one.
         """
         links = {}
-        for path, mode, target_on_disk in self._found.entries.values():
+        for path, mode, target_on_disk in (*self._found.entries.values(), *self._absent):
             row = self._row(path)
             listed_mode = row[: len(mode)].decode()  # a row starts with the mode
             if listed_mode != mode and (mode in _NOT_REGULAR or listed_mode in _NOT_REGULAR):
@@ -119,17 +118,14 @@ class StagedFiles:
                 links[path] = self._link_target(path, target_on_disk)
         return links
 
-    def pointers(self) -> list[str]:
+    async def pointers(self) -> list[str]:
         """Return the LFS files whose contents are not sent."""
-        managed = (path for path, name in self._found.filters.items() if name == _LFS)
-        return [path for path in managed if self.files[path].is_pointer and path not in self.lfs]
+        unsent = [path for path, file in self.files.items() if file.is_pointer and path not in self.lfs]
+        return [path for path, name in (await self._repository.filters_of(unsent)).items() if name == _LFS]
 
-    async def overlooked_edits(self) -> set[str]:
+    async def overlooked_edits(self) -> frozenset[str]:
         """Return the files that have edits which are not sent."""
-        if not self._found.overlooked:
-            return set()
-        modified = os.fsdecode(await self._repository.git("ls-files", "-z", "--modified"))
-        return set(modified.split("\0")) & self._found.overlooked
+        return await self._repository.edited(self._staged)
 
     def rebuilt(self, head: Listing) -> set[bytes]:
         """Return the ids of the blobs and trees that the agent computes from the files and listings."""
@@ -146,9 +142,8 @@ class StagedFiles:
 
     async def _stage_object_ids(self, listed: TreeListing, scratch: Path) -> None:
         """Stage the files without storing their blobs, and set `listing`."""
-        paths = self._found.entries.keys()
-        # Git does not read the files in `unread` from disk, so they keep the blobs that the user's index has for them.
-        await self._repository.stage(scratch, listed, paths, unread=self._found.overlooked, writes_blobs=False)
+        present = self._found.entries.values()
+        self._staged = await self._repository.stage_tree(scratch, listed, present, writes_blobs=False)
         await self._read_listing()
         await self._refuse_invalid_names()
 
@@ -201,14 +196,22 @@ class StagedFiles:
         filters = self._found.filters
         paths = {
             path
-            for path in {*filters, *self._found.overlooked}
+            for path in {*filters, *self._staged.flagged}
             if path in self.lfs or self._match_of(path) is BlobMatch.UNKNOWN
         }
-        paths |= self._with_crlf & self.files.keys()
+        paths |= self._rewritten & self.files.keys()
         if paths:
             await self._repository.write_unfiltered(paths, into, set(filters.values()))
             sizes = await run_in_thread(_sizes, into, paths)
             self.files |= await run_in_thread(self._compare_with_blobs, into, sizes)
+
+    async def _check_out_absent_files(self, listed: TreeListing, scratch: Path) -> None:
+        """Check out the files that are outside a sparse checkout, and add them to `files`."""
+        into = scratch / "files"
+        await self._repository.fetch_files_of_head(scratch)
+        self._absent = await self._repository.restore([one.path for one in self._staged.absent], listed, into)
+        sizes = await run_in_thread(_sizes, into, [one.path for one in self._absent if one.mode not in _NOT_REGULAR])
+        self.files |= await run_in_thread(self._compare_with_blobs, into, sizes)
 
     def _compare_with_blobs(self, directory: Path, sizes: Mapping[str, int]) -> dict[str, ScannedFile]:
         """Compare each file in `sizes`, as it is below `directory`, with its staged blob."""
@@ -220,7 +223,7 @@ class StagedFiles:
                 id_in(self._row(path)),
                 self.algorithm,
                 is_lfs=self._found.filters.get(path) == _LFS,
-                keeps_cr=path in self._with_crlf,
+                keeps_cr=path in self._rewritten,
             )
             for path, size in sizes.items()
         }
@@ -230,11 +233,11 @@ class StagedFiles:
 
     def _is_blob_available(self, path: str, head: Listing) -> bool:
         """Return whether a file's staged blob is available without storing it: rebuilt by the agent, or in Git."""
-        if path in self._found.overlooked:
+        if path in self._staged.flagged:
             return True  # it was not staged again, so Git already has its blob
         match = self._match_of(path)
-        if match is BlobMatch.EQUAL and path not in self._with_crlf:
-            return True  # the agent rebuilds it; but a file with `eol=crlf` is checked out from its blob here
+        if match is BlobMatch.EQUAL and path not in self._rewritten:
+            return True  # the agent rebuilds it; but a rewritten file is checked out from its blob here
         if head.get(os.fsencode(path)) != self._row(path):
             return False  # the blob is new
         # HEAD has the staged blob. It remains to decide whether that blob is right for the file.

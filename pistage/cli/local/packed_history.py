@@ -12,6 +12,7 @@ from pathlib import Path
 from pistage.background import run_in_thread
 from pistage.git.history import REMOTE_BRANCHES, History, as_lines
 from pistage.git.local_repository import LocalRepository
+from pistage.git.program import GitError
 from pistage.value import Frozen, replace
 
 
@@ -22,7 +23,16 @@ class WrittenPack(Frozen):
     parts: dict[bytes, int]
 
 
-async def shared_history(repository: LocalRepository, commit: str, depth: int, remote_name: str) -> History:
+class MergeBase(Frozen):
+    """The commit at which the working tree's history leaves `branch` of the cluster's repository."""
+
+    branch: str
+    commit: str
+
+
+async def shared_history(
+    repository: LocalRepository, commit: str, depth: int, remote_name: str, base: MergeBase | None
+) -> History:
     """Select the commits and refs for one `checkout.depth`, where 0 means the full history.
 
     In the full history, the branches of `remote_name` become those of `origin`. `commit` is HEAD, or "" if the
@@ -35,16 +45,26 @@ async def shared_history(repository: LocalRepository, commit: str, depth: int, r
         return history
     refs = {REMOTE_BRANCHES + name.removeprefix(place): one for name, one in history.refs.items()}
     refs.pop(f"{REMOTE_BRANCHES}HEAD", None)
+    if base is not None and not await _agrees(repository, refs.get(REMOTE_BRANCHES + base.branch), commit, base):
+        # The clone's copy of the branch is outdated. `git diff origin/main...HEAD` must still find the right base.
+        refs[REMOTE_BRANCHES + base.branch] = base.commit
     reached = await repository.git("rev-list", "--stdin", stdin=as_lines([commit, *refs.values()]))
     tags = await repository.tags()
     return replace(history, refs=refs | tags.within(reached.decode().split()))
 
 
-async def objects_of(repository: LocalRepository, history: History, scratch: Path) -> list[bytes]:
-    """Return the ids of all objects of a history, the most recent first."""
+async def objects_of(
+    repository: LocalRepository, history: History, new_parents: Sequence[str] | None, scratch: Path
+) -> list[bytes]:
+    """Return the ids of all objects of a history, the most recent first.
+
+    `new_parents` is set if the newest commit was made of the edits. Its trees and blobs are then left out.
+    """
     if not history.commit:
         return []
-    tips = as_lines([*(history.commits or [history.commit]), *history.refs.values()])
+    commits = list(history.commits or [history.commit, *(new_parents or ())])
+    new = [] if new_parents is None else [history.commit]
+    tips = as_lines([*(one for one in commits if one not in new), *history.refs.values()])
     words = ["rev-list", "--objects", "--no-object-names", "--missing=print", "--stdin"]
     if history.commits:  # a shallow history lists all its commits, so their parents must not be followed
         words.append("--no-walk")
@@ -54,7 +74,7 @@ async def objects_of(repository: LocalRepository, history: History, scratch: Pat
     while missing := [name[1:] for name in listed if name.startswith(b"?")]:
         await repository.git("pack-objects", "--quiet", "--window=0", f"{scratch}/fetched", stdin=_lines(missing))
         listed = (await repository.git(*words, stdin=tips)).split()
-    return listed
+    return [*map(str.encode, new), *listed]
 
 
 async def write_pack(repository: LocalRepository, objects: Sequence[bytes], algorithm: str, base: Path) -> WrittenPack:
@@ -66,6 +86,16 @@ async def write_pack(repository: LocalRepository, objects: Sequence[bytes], algo
     size = (await run_in_thread(file.stat)).st_size
     listed = await repository.git("show-index", f"--object-format={algorithm}", stdin=index)
     return WrittenPack(file=file, parts=_part_sizes(listed, size))
+
+
+async def _agrees(repository: LocalRepository, tip: str | None, commit: str, base: MergeBase) -> bool:
+    """Return whether the clone's `tip` of a branch has the same merge base with `commit` as the cluster's."""
+    if tip is None:
+        return False
+    try:
+        return base.commit in (await repository.git("merge-base", "--all", tip, commit)).decode().split()
+    except GitError:  # they have none
+        return False
 
 
 def _part_sizes(shown_index: bytes, pack_size: int) -> dict[bytes, int]:

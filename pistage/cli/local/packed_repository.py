@@ -10,11 +10,11 @@ from typing import Final
 from pistage.background import run_in_thread
 from pistage.cli.local.packed_contents import StagedFiles, find_files
 from pistage.cli.local.packed_files import ScannedFile
-from pistage.cli.local.packed_history import WrittenPack, objects_of, shared_history, write_pack
+from pistage.cli.local.packed_history import MergeBase, WrittenPack, objects_of, shared_history, write_pack
 from pistage.core.repositories.submodule_urls import public_url, submodule_url
 from pistage.git.history import History
 from pistage.git.local_repository import LocalRepository, LocalSubmodules, describe_gaps
-from pistage.git.objects import Listing, difference, parse_listing
+from pistage.git.objects import Listing, difference, parse_listing, tree_objects
 from pistage.git.working_files import TreeListing, WorkingFile, colliding_paths, list_tree, working_files
 from pistage.value import Frozen, replace
 from pistage.wire.uploaded_tree import UploadedHistory, UploadedRepository
@@ -31,9 +31,11 @@ class WantedRepository(Frozen):
     prefix: str  # a submodule's path with a trailing slash, or "" for the top repository
     commit: str  # HEAD, or "" if there are no commits yet
     remote_name: str
+    base: MergeBase | None = None
     depths: frozenset[int]  # the tasks' values of `checkout.depth`; 0 means the full history
     has_submodules: bool
     has_lfs: bool
+    new_parents: tuple[str, ...] | None = None  # set if `commit` was made of the edits, so that Git lacks its tree
 
 
 class PackedHistory(Frozen):
@@ -48,7 +50,8 @@ class PackedRepository(Frozen):
     """What is sent of one repository. Paths are relative to it.
 
     `listing` has the mode and object id of each path, as if all changes in the working tree were committed.
-    `committed` has only the differences between that listing and HEAD's, so that the agent can restore HEAD's tree.
+    The top repository gets a commit of that listing as its HEAD. For a submodule, `committed` has the differences
+    between the listing and HEAD's, so that the agent can restore HEAD's tree.
     `untracked` has the size of each file that Git does not track.
     """
 
@@ -78,22 +81,24 @@ async def pack_repository(
     """
     listed = await list_tree(repository.git)
     entries = await run_in_thread(lambda: {one.path: one for one in working_files(repository.top, listed)})
-    found = await find_files(repository, listed, entries, has_lfs=wanted.has_lfs)
+    found = await find_files(repository, entries, has_lfs=wanted.has_lfs)
     check_sizes({wanted.prefix + path: size for path, size in found.sizes.items()})
     algorithm = (await repository.git("rev-parse", "--show-object-format")).decode().strip()
     head = parse_listing(await repository.git("ls-tree", "-r", "-z", wanted.commit)) if wanted.commit else {}
     staged = StagedFiles(repository, algorithm, found)
     await staged.scan(listed, head, scratch)
     links = staged.checked_links()
+    if not wanted.prefix and (commit := await _commit_edits(repository, staged, wanted.commit, head)) != wanted.commit:
+        wanted = replace(wanted, commit=commit, new_parents=tuple(await repository.parents(wanted.commit)))
+        head = staged.listing
     histories = await _pack_histories(repository, wanted, staged, head, scratch)
     submodules = await _declared_submodules(repository, listed, entries) if wanted.has_submodules else LocalSubmodules()
     warnings = describe_gaps(
         wanted.prefix,
         listed,
-        entries.keys(),
         colliding=await run_in_thread(colliding_paths, repository.top, entries),
         unfetched=submodules.unfetched,
-        pointers=staged.pointers() if wanted.has_lfs else (),
+        pointers=await staged.pointers() if wanted.has_lfs else (),
         is_short=histories[-1].history.is_short,
         overlooked=await staged.overlooked_edits(),  # not sent, because of Git's assume-unchanged or skip-worktree
     )
@@ -114,6 +119,15 @@ async def pack_repository(
     )
 
 
+async def _commit_edits(repository: LocalRepository, staged: StagedFiles, commit: str, head: Listing) -> str:
+    """Return what HEAD would be after `git add -A && git commit`. At present it is `commit`, with the files `head`."""
+    is_merging = len(await repository.parents(commit)) > 1
+    if staged.listing == head and not is_merging:
+        return commit
+    trees = await run_in_thread(tree_objects, staged.listing, staged.algorithm)
+    return await repository.commit(next(reversed(trees)).decode(), commit)  # the root comes last
+
+
 async def _declared_submodules(
     repository: LocalRepository, listed: TreeListing, entries: Mapping[str, WorkingFile]
 ) -> LocalSubmodules:
@@ -130,8 +144,8 @@ async def _pack_histories(
     converted = staged.converted()  # blobs that the agent cannot compute from their files
     histories = []
     for depth in sorted(wanted.depths, key=lambda depth: (depth == _FULL_HISTORY, depth)):
-        history = await shared_history(repository, wanted.commit, depth, wanted.remote_name)
-        needed = dict.fromkeys([*await objects_of(repository, history, scratch), *converted])
+        history = await shared_history(repository, wanted.commit, depth, wanted.remote_name, wanted.base)
+        needed = dict.fromkeys([*await objects_of(repository, history, wanted.new_parents, scratch), *converted])
         new = [name for name in needed if name not in known]
         known.update(new)
         pack = await write_pack(repository, new, staged.algorithm, scratch / f"depth-{depth}") if new else None

@@ -9,7 +9,8 @@ the blocks that have changed. A "listing" maps each path in a repository to a ro
 The working tree and each of its submodules is a `PackedRepository`, with these fields among others:
 
 - `listing` describes the working files, as if all changes were committed.
-- `committed` has the rows in which HEAD differs from `listing`, so that the agent can restore HEAD's tree.
+- `committed` has the rows in which a submodule's HEAD differs from `listing`, so that the agent can restore its tree.
+  The edits of the working tree itself are sent as a commit.
 - `described` is the repository's entry in the manifest. Its `prefix` is empty, or a submodule's path and a slash.
 """
 
@@ -26,7 +27,7 @@ from typing import Final
 from pistage.agent.files.chunking import lengths_by_path
 from pistage.background import run_in_thread
 from pistage.cli.local.packed_files import TreeChangedError as TreeChangedError  # noqa: PLC0414 - callers catch it
-from pistage.cli.local.packed_history import WrittenPack
+from pistage.cli.local.packed_history import MergeBase, WrittenPack
 from pistage.cli.local.packed_repository import PackedRepository, WantedRepository, pack_repository
 from pistage.core import limits
 from pistage.core.plans.git import Checkout, GitFacts
@@ -55,10 +56,11 @@ class PackedTree:
     """The `entries` of an uploaded tree in their order, and the `lengths` of the blocks to cut their contents into.
 
     `untracked` maps the path of each untracked file to its size. `sizes` has the size of every entry, keyed by the name
-    to show in messages.
+    to show in messages. `commit` is the HEAD that tasks get.
     """
 
     def __init__(self, repositories: Sequence[PackedRepository], *, has_submodules: bool, has_lfs: bool) -> None:
+        self.commit = repositories[_MAIN_REPOSITORY].described.commit
         self.entries: list[BundleEntry] = []
         self.lengths: list[int] = []
         self.untracked: dict[str, int] = {}
@@ -167,6 +169,7 @@ async def pack_tree(
     checkouts: Collection[Checkout],
     remote_name: str,
     *,
+    base: MergeBase | None = None,
     check_sizes: CheckSizes | None = None,
 ) -> AsyncIterator[PackedTree]:
     """Pack the working tree at `top` for tasks with these `checkouts`. The remote `remote_name` becomes their `origin`.
@@ -176,7 +179,7 @@ async def pack_tree(
     with tempfile.TemporaryDirectory(prefix="pistage-", ignore_cleanup_errors=True) as scratch:
         try:
             repositories = await _pack_repositories(
-                top, git, checkouts, remote_name, Path(scratch), check_sizes=check_sizes
+                top, git, checkouts, remote_name, Path(scratch), base=base, check_sizes=check_sizes
             )
         except OSError as error:
             raise PistageError(Code.CONFLICT, f"cannot pack the working tree: {error}") from None
@@ -192,6 +195,7 @@ async def _pack_repositories(
     remote_name: str,
     scratch: Path,
     *,
+    base: MergeBase | None,
     check_sizes: CheckSizes | None,
 ) -> list[PackedRepository]:
     sizes: dict[str, int] = {}
@@ -206,7 +210,9 @@ async def _pack_repositories(
         WantedRepository, has_submodules=bool(submodule_depths), has_lfs=any(checkout.has_lfs for checkout in checkouts)
     )
     main_depths = frozenset(checkout.depth for checkout in checkouts or [Checkout()])
-    waiting = [describe_repository(prefix="", commit=git.commit, remote_name=remote_name, depths=main_depths)]
+    waiting = [
+        describe_repository(prefix="", commit=git.commit, remote_name=remote_name, base=base, depths=main_depths)
+    ]
     packed = []
     for number, wanted in enumerate(waiting):  # submodules are appended during the loop
         directory = scratch / str(number)

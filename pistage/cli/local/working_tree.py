@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -21,12 +22,15 @@ from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
 from pistage.file_status import is_file, is_symlink
 from pistage.files import decoded, read_bytes
+from pistage.git.local_repository import LocalRepository
 from pistage.git.program import GitError
 from pistage.git.user_git import run_git_in_tree
+from pistage.git.working_files import list_tree, working_files
 from pistage.value import replace
 
 UNIGNORE = f"add the lines !/{DIRECTORY}/ and !/{DIRECTORY}/** to .gitignore"
 _GIT_S = 60.0
+_STAGING_S = 600.0  # Git reads every edited file
 _SKIP_WORKTREE = "S"  # the letter in `git ls-files -t` for a file that a sparse checkout leaves out
 
 
@@ -63,11 +67,32 @@ def list_ignored(top: Path, *paths: str) -> list[str]:
 
 def merge_base(git: GitFacts, branch: str) -> str:
     """Return the merge base of a working tree's commit and `branch`, at `origin` if possible, or "" if it has none."""
+    repository = LocalRepository(Path(git.directory), _GIT_S)
+    parents = asyncio.run(repository.parents(git.commit))
     for ref in (f"refs/remotes/origin/{branch}", BRANCHES + branch):
         with suppress(GitError):
-            found = asyncio.run(run_git_in_tree(Path(git.directory), "merge-base", ref, "HEAD", timeout_s=_GIT_S))
-            return found.decode().strip()
+            return asyncio.run(repository.git("merge-base", ref, *parents)).decode().strip()
     return ""
+
+
+def list_ancestors(git: GitFacts) -> list[str]:
+    """Return the newest commits in the history of a working tree, including that of an unfinished merge."""
+    repository = LocalRepository(Path(git.directory), _GIT_S)
+    parents = asyncio.run(repository.parents(git.commit))
+    if not parents:
+        return []
+    listed = asyncio.run(repository.git("rev-list", f"--max-count={limits.TREE_ANCESTORS_MAX}", *parents, "--"))
+    return listed.decode().split()
+
+
+def with_tree_commit(commit: Commit) -> Commit:
+    """Return a copy of `commit`, the description of a working tree, with the id that a commit of its files gets."""
+    try:
+        with tempfile.TemporaryDirectory(prefix="pistage-") as scratch:
+            made = asyncio.run(_commit_files(commit.git, Path(scratch)))
+    except OSError as error:
+        raise PistageError(Code.CONFLICT, f"cannot read the working tree: {error}") from None
+    return replace(commit, git=replace(commit.git, tree_commit=made))
 
 
 def with_name(commit: Commit, agent_dir: Path) -> Commit:
@@ -117,6 +142,8 @@ def body_of(commit: Commit) -> dict[str, Any]:
     texts = {path: _text_of(content) for path, content in commit.files.items() if path != git.file}
     facts = {"commit": git.commit, "branch": git.branch, "default_branch": git.default_branch, "tree": git.tree}
     facts |= {"directory": git.directory, "file": git.file, "message": git.message, "author": git.author}
+    if git.tree_commit:
+        facts["tree_commit"] = git.tree_commit
     if git.simulated:
         facts["simulated"] = codec.to_json(SimulatedEvent, git.simulated)
     return {"definition": decoded(commit.files[git.file], git.file), "working_tree": {**facts, "files": texts}}
@@ -163,6 +190,14 @@ async def _ask_git(top: Path) -> tuple[GitFacts, dict[str, str]]:
         author=author[: limits.NAME_CHARS_MAX],
     )
     return facts, {row[2:]: row[:1] for row in listed.split("\0")}  # each row is "LETTER PATH"
+
+
+async def _commit_files(git: GitFacts, scratch: Path) -> str:
+    repository = LocalRepository(Path(git.directory), _STAGING_S)
+    listed = await list_tree(repository.git)
+    await repository.stage_tree(scratch, listed, list(working_files(repository.top, listed)), writes_blobs=False)
+    tree = await repository.git("write-tree", "--missing-ok")
+    return await repository.commit(tree.decode().strip(), git.commit)
 
 
 def _definitions(top: Path, paths: list[str]) -> Mapping[str, bytes]:

@@ -25,6 +25,8 @@ _NEEDS: Final = {
     "deployment": "deploys to {}",
     "wait": "waits for another run",
     "agent": "no agent accepts it as untrusted",
+    "approval": "needs an approval",
+    "action": "uses the action {}",
     "task": "needs {}",
 }
 
@@ -45,13 +47,20 @@ def print_verdicts(run: Run, problems: Sequence[Problem]) -> None:
         stdio.print_message(terminal.one_line(format_state("failed", "", run["reason"])), fg="red")
 
 
-def print_withheld(runs: Sequence[Run]) -> None:
-    """Print one line that names the tasks that these runs skip, if there are any."""
+def print_withheld(runs: Sequence[Run], unstarted: Mapping[str, Sequence[Mapping[str, Any]]] | None = None) -> None:
+    """Print one line that names the tasks that these runs skip, if there are any.
+
+    `unstarted` has the `withheld` of each pipeline file that got no run.
+    """
+    sources: dict[str, Sequence[Mapping[str, Any]]] = {
+        f"{run['name']}#{run['number']}/": run.get("withheld", ()) for run in runs
+    }
+    sources |= {f"{file}: ": withheld for file, withheld in (unstarted or {}).items()}
     named = []
-    for run in runs:
-        prefix = f"{run['name']}#{run['number']}/" if len(runs) > 1 else ""
+    for source, withheld in sources.items():
+        prefix = source if len(sources) > 1 else ""
         by_task: dict[str, list[Mapping[str, Any]]] = {}
-        for one in run.get("withheld", ()):
+        for one in withheld:
             by_task.setdefault(prefix + one["task"], []).append(one)
         named += [_describe(task, causes) for task, causes in by_task.items()]
     if named:

@@ -38,4 +38,4 @@ class TreeCalls(Calls):
 
 def needs_remote_runs() -> AbstractContextManager[None]:
     """Return a context manager that raises PistageError `usage` if the masters are too old for remote runs."""
-    return needs_masters("0.7.0", "remote runs", "working_tree.remote")
+    return needs_masters("0.8.0", "remote runs", "working_tree.remote", "working_tree.remote.ancestors")

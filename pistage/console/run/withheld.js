@@ -18,6 +18,8 @@ const NEEDS = {
   deployment: (name) => inParts`deploys to ${name}`,
   wait: () => 'waits for other runs',
   agent: () => 'needs an agent that accepts it in an untrusted run',
+  approval: () => 'needs an approval',
+  action: (name) => inParts`uses the action ${name}`,
   task: (name) => inParts`depends on ${name}`,
 }
 

@@ -14,7 +14,7 @@ from enum import StrEnum
 from pathlib import PurePath
 from typing import Annotated, Final
 
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import Rule, Since
 from pistage.value import Frozen, asdict, replace
 
 BRANCHES: Final = "refs/heads/"
@@ -122,6 +122,8 @@ class RemoteTree(Frozen):
     repository_id: str
     user: str
     bundle: str  # the digest of the uploaded files; "" in a plan that is only shown
+    # The merge base of the tree and `GitFacts.base_branch` in the repository; "" if it is unknown.
+    base_commit: Annotated[str, Since(9)] = ""
 
 
 class GitFacts(Frozen):
@@ -154,15 +156,26 @@ class GitFacts(Frozen):
     is_marked_untrusted: Annotated[bool, Since(5)] = False
     simulated: Annotated[SimulatedEvent | None, Since(7)] = None  # only for a working tree
     remote: Annotated[RemoteTree | None, Since(8)] = None  # only for a working tree that runs on another machine
+    # Only for a working tree: HEAD after `git add -A && git commit`, which its tasks get instead of `commit`. In a plan
+    # of 0.7.0 it is "", and the edits are only staged.
+    tree_commit: Annotated[str, Since(9)] = ""
 
     @property
     def as_seen(self) -> GitFacts:
         """Return the context for templates and variables, with the simulated event if there is one."""
         seen = self if self.simulated is None else replace(self, **asdict(self.simulated))
+        if self.tree_commit:
+            seen = replace(seen, commit=self.tree_commit)
         if self.remote is None:
             return seen
         # A remote run sees its real repository and default branch, even with a simulated event.
         return replace(seen, repository=self.remote.repository, default_branch=self.default_branch)
+
+    @property
+    def base_branch(self) -> str:
+        """Return the branch that a working tree is compared with: its simulated pull request's, or the default one."""
+        pull_request = self.as_seen.pull_request
+        return self.default_branch if pull_request is None else pull_request.base
 
     @property
     def ref(self) -> str:
@@ -194,6 +207,8 @@ class Checkout(Frozen):
     depth: int = 1
     has_submodules: bool = False
     has_lfs: bool = False
+    # HEAD is the `tree_commit` of a remote run. An older agent would name another commit in the steps' variables.
+    has_tree_commit: Rule = False
 
     @property
     def artifact_name(self) -> str:

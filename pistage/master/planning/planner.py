@@ -27,7 +27,13 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from pistage.api_types.common import Finding as FindingAnswer
-from pistage.api_types.requests.runs import RemoteSubmissionBody, SubmissionBody, UploadedTreeBody, WorkingTreeBody
+from pistage.api_types.requests.runs import (
+    RemoteSubmissionBody,
+    RemoteTreeBody,
+    SubmissionBody,
+    UploadedTreeBody,
+    WorkingTreeBody,
+)
 from pistage.core import codec, limits
 from pistage.core.bounded_cache import BoundedCache
 from pistage.core.definition import (
@@ -131,6 +137,7 @@ class Submission(Frozen, kw_only=False):
     is_fresh: bool = False  # disables result reuse for its tasks
     upstream: dict[str, Any] | None = None  # for an `after` trigger: the earlier run, which templates read as `.after`
     has_untrusted_trigger: bool = False  # the run will be untrusted, although a member wrote its pipeline
+    upload: RemoteTreeBody | None = None  # what the request of a remote run says about its tree
 
     def of_runner(self) -> Submission:
         """Return a copy of this request to start a run, with the restrictions of the `runner` role applied.
@@ -252,6 +259,7 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
         hold_s=sent.hold_s,
         only=sent.only,
         is_fresh=sent.fresh,
+        upload=sent.working_tree.remote if isinstance(sent, RemoteSubmissionBody) else None,
         commit=None if sent.working_tree is None else _commit_of(sent.working_tree, sent.definition),
     )
 
@@ -519,7 +527,8 @@ class Planner:
                 actions = replace(actions, secret_rules=None)
             return work(replace(actions, commits=commit_of) if fetch else actions)
 
-        is_stranger = submission.has_text_of_stranger
+        # An editor submits a remote run, and may read every action. `for_remote_run` skips those that are closed to it.
+        is_stranger = submission.has_text_of_stranger and not submission.is_remote
         while True:
             try:
                 return await self._with_actions(project, with_commits, size=size, is_for_stranger=is_stranger)

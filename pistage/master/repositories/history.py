@@ -7,7 +7,7 @@ only the URL. It takes place inside `mirror_space.reading`, which keeps the clon
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -71,6 +71,10 @@ class CommitHistory:
 
     async def merge_base(self, commit: str, other: str) -> str:
         return await self._read(partial(MasterMirror.merge_base, commit=commit, other=other), commit, other)
+
+    async def merge_base_of_unpushed(self, commit: str, ancestors: Sequence[str]) -> str:
+        """Return the merge base of `commit` and a user's commit with these `ancestors`, which are never fetched."""
+        return await self._read(lambda mirror: mirror.merge_base_of_unpushed(commit, ancestors), commit)
 
     async def changed_paths(self, since: str, commit: str) -> tuple[str, ...] | None:
         """Return the paths that differ between two commits, without fetching.

@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -159,6 +159,14 @@ class MasterMirror:
     async def merge_base(self, commit: str, other: str) -> str:
         """Return the best common ancestor of two commits. Raises PistageError if there is none."""
         return (await self._git("merge-base", commit, other)).decode().strip()
+
+    async def merge_base_of_unpushed(self, commit: str, ancestors: Sequence[str]) -> str:
+        """Like `merge_base`, for a commit of which the mirror may have only some of the `ancestors`."""
+        asked = "".join(f"{one}\n" for one in ancestors).encode()
+        found = (await self._git("cat-file", "--batch-check=%(objectname) %(objecttype)", stdin=asked)).decode()
+        known = [line.removesuffix(" commit") for line in found.splitlines() if line.endswith(" commit")]
+        # With several commits, Git takes the merge base of the first one and a merge of the others.
+        return (await self._git("merge-base", commit, *known)).decode().strip()
 
     async def changed_paths(self, since: str, commit: str, *, from_merge_base: bool) -> tuple[str, ...] | None:
         """Return the paths that differ between two commits, or None if there are too many or `since` is unavailable.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import tempfile
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -24,6 +25,7 @@ from pistage.core.reuse.files import CommitFiles, digest_of_file, shapes_checkou
 from pistage.errors import Code, PistageError
 from pistage.file_status import exists
 from pistage.git import working_files as tree
+from pistage.git.local_repository import LocalRepository
 from pistage.git.program import COMMAND_S
 from pistage.git.user_git import run_git_in_tree
 from pistage.master.files.bundle_reader import BundleReader
@@ -154,6 +156,8 @@ class ContentDigests:
                 listed = await tree.list_tree(partial(run_git_in_tree, Path(top, prefix), timeout_s=COMMAND_S))
                 files = await asyncio.to_thread(list, tree.working_files(Path(top, prefix), listed))
                 found |= await asyncio.to_thread(_digests_of, top, prefix, files, patterns)
+                if listed.sparse or listed.assumed:
+                    found |= await _digests_of_staged(top, prefix, listed, files, patterns)
                 if has_submodules:
                     submodules = [prefix + one.path for one in files if one.mode == tree.SUBMODULE]
                     cloned = [path for path in submodules if exists(Path(top, path, ".git"))]
@@ -203,6 +207,20 @@ class ContentDigests:
         """
         for bundle in bundles:
             await self._bundles.refuse_unless_whole(await self._bundles.root(bundle))
+
+
+async def _digests_of_staged(
+    top: str, prefix: str, listed: tree.TreeListing, present: Sequence[tree.WorkingFile], patterns: Patterns
+) -> dict[str, str]:
+    """Return the digests of the matching files that a checkout takes from Git's index instead of the disk."""
+    matches = expression_of_list(patterns).fullmatch
+    repository = LocalRepository(Path(top, prefix), COMMAND_S)
+    with tempfile.TemporaryDirectory(prefix="pistage-") as scratch:
+        staged = await repository.stage_tree(Path(scratch), listed, present, writes_blobs=False)
+        paths = await repository.edited(staged) | {one.path for one in staged.absent}
+        wanted = [path for path in paths if matches(prefix + path)]
+        restored = await repository.restore(wanted, listed, Path(scratch, "files", prefix))
+        return await asyncio.to_thread(_digests_of, f"{scratch}/files", prefix, restored, patterns)
 
 
 def _selections_in(files: CommitFiles, wanted: Sequence[Patterns]) -> list[SelectedFiles]:

@@ -66,10 +66,11 @@ class UploadedCommit:
         return paths if len(paths) <= limits.CHANGED_PATHS_MAX else None
 
     async def _base_of(self, commit: str) -> str:
-        """Return the merge base of `commit` and the tree's HEAD, or `commit` itself if HEAD was never pushed."""
-        if self._git.commit:
+        """Return the merge base of `commit` and the tree, or `commit` itself if the masters know none."""
+        known = (self._git.commit, self._git.remote.base_commit if self._git.remote else "")
+        for ancestor in filter(None, known):  # HEAD may never have been pushed
             with suppress(PistageError):
-                return await self._history.without_fetches().merge_base(commit, self._git.commit)
+                return await self._history.without_fetches().merge_base(commit, ancestor)
         return commit
 
     async def _list_commit(self, commit: str) -> bytes:

@@ -1,5 +1,6 @@
 """Uploads working trees to blocks in memory, and checks them out as an agent does for a remote run."""
 
+import asyncio
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,9 +15,11 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.cli.local.packed_tree import PackedTree, pack_tree
+from pistage.cli.local.working_tree import with_tree_commit
 from pistage.config.services import AgentConfig
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts, RemoteTree
 from pistage.core.plans.plan import FailureClass, Task
+from pistage.core.repositories.commits import Commit
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, BundleRoot, FileBlock, block_of
 from tests.support.agent.checkouts import Workspace
@@ -37,6 +40,11 @@ def facts_of(tree: WorkingTree) -> GitFacts:
         default_branch="main",
         directory=str(tree.directory),
     )
+
+
+async def local_facts_of(tree: WorkingTree) -> GitFacts:
+    """Like `facts_of`, with the commit of the edits that `pistage run` adds."""
+    return (await asyncio.to_thread(with_tree_commit, Commit(git=facts_of(tree), files={}))).git
 
 
 async def contents_of(packed: PackedTree) -> BundleContents:
@@ -87,7 +95,7 @@ class RemoteCheckouts:
             blocks = [self.masters.store(bytes(chunk)) async for chunk in packed.read(packed.entries, packed.lengths)]
             self.contents = await contents_of(packed)
         self.warnings = packed.warnings
-        return self._with_bundle(facts, packed.entries, blocks)
+        return self._with_bundle(replace(facts, tree_commit=packed.commit), packed.entries, blocks)
 
     def upload_contents(self, facts: GitFacts, contents: BundleContents) -> GitFacts:
         """Store a bundle that `pack_tree` did not make."""

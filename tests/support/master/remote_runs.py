@@ -23,6 +23,7 @@ class Clone:
         self.api = site.watched.api
         site.watched.tree.git("clone", "-q", ".", str(directory))
         self.tree = WorkingTree(directory)
+        self._tree_commit = ""  # of the last upload
 
     def edit(self, files: Mapping[str, str | None]) -> None:
         """Write these files, and remove those that are None."""
@@ -36,7 +37,8 @@ class Clone:
 
     def body(self, bundle: str = "", repository: str = REPOSITORY, **facts: str) -> dict[str, Any]:
         known = {"commit": self.tree.git("rev-parse", "HEAD"), "branch": self.tree.git("branch", "--show-current")}
-        tree = {"file": FILE, "remote": {"repository": repository, "bundle": bundle}} | known | facts
+        remote = {"repository": repository, "bundle": bundle, "ancestors": self.tree.git("rev-list", "HEAD").split()}
+        tree = {"file": FILE, "remote": remote, "tree_commit": self._tree_commit} | known | facts
         return {"definition": (self.tree.directory / FILE).read_text(), "working_tree": tree}
 
     async def upload(self, user: Api, project: str = "default") -> str:
@@ -44,6 +46,7 @@ class Clone:
         git = GitFacts(repository="", event=GitEvent.LOCAL, commit=self.tree.git("rev-parse", "HEAD"))
         async with pack_tree(self.tree.directory, git, [Checkout()], "origin") as packed:
             contents = [bytes(block) async for block in packed.read(packed.entries, packed.lengths)]
+        self._tree_commit = packed.commit
         entries = list(pack_entries(packed.entries))
         root = BundleRoot(
             contents=tuple(map(block_of, contents)),

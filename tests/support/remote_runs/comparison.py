@@ -30,10 +30,14 @@ _TIMEOUT_S = 240
 
 @dataclass(frozen=True)
 class Habits:
-    """How a developer works: whether the edits are committed, and whether Git converts line endings, as on Windows."""
+    """How a developer works."""
 
-    commits: bool = False
-    has_autocrlf: bool = False
+    commits: bool = False  # the edits are committed
+    has_autocrlf: bool = False  # Git converts line endings, as on Windows
+    is_sparse: bool = False  # the directory `web` is not checked out
+    # The clone is of a fork, with `upstream` for the team's repository. Its copies of the default branch are outdated,
+    # and its `origin/HEAD` names another branch.
+    has_stale_fork: bool = False
 
 
 @dataclass(frozen=True)
@@ -98,14 +102,20 @@ async def compare(case: Case, habits: Habits, laptop: Laptop, directory: Path) -
         cluster = {"PISTAGE_SERVER": team.url, "PISTAGE_TOKEN": TOKEN}
         remote = await _run(team, tree, laptop.environ | cluster, "--event", case.event, "--remote")
         # A local run keeps the line endings that this machine's Git has added.
-        local = None if habits.has_autocrlf else await _run(own, tree, laptop.environ, "--event", case.event, "--yes")
+        # It also has only this clone from which to take the branches.
+        is_comparable = not (habits.has_autocrlf or habits.has_stale_fork)
+        local = await _run(own, tree, laptop.environ, "--event", case.event, "--yes") if is_comparable else None
         pushed = await _outcome_of(await _push(site, tree, case.event))
+    if local is not None:
+        _assert_same(local, pushed, case, others=pushed.unchanged)  # a local run ignores `paths`
+    if remote is None:  # no run was started, which is right only if the push has run nothing but restricted work
+        restricted = _jobs_of(pushed, case.downstream_of(case.restricted_tasks))
+        assert {name for name, task in pushed.tasks.items() if task["state"] != "skipped"} <= restricted
+        return pushed
     for name in _jobs_of(remote, case.restricted_tasks):
         assert not remote.logs.get(name), f"{name} has run"
     expected = replace(pushed, state="failed") if _has_skipped_all_work(remote, case) else pushed
     _assert_same(remote, expected, case, others=case.restricted_tasks)
-    if local is not None:
-        _assert_same(local, pushed, case, others=pushed.unchanged)  # a local run ignores `paths`
     compared = set(pushed.tasks) - _jobs_of(pushed, case.downstream_of(case.restricted_tasks))
     assert compared.intersection(remote.hits) == compared.intersection(pushed.hits)
     return pushed
@@ -139,6 +149,9 @@ async def _push_base(site: Site, case: Case) -> None:
     (top / FILE).unlink()
     edits.prepare(top)
     edits.write(top, case.base)
+    if case.has_history:
+        site.watched.tree.commit()
+        edits.write(top, {"of-a-colleague": "1\n"})
     if case.is_warm:
         await site.push()
     else:
@@ -153,6 +166,14 @@ def _edited_clone(site: Site, case: Case, habits: Habits, directory: Path) -> Wo
     tree.git("remote", "set-url", "origin", f"{site.watched.server.url}/prices")
     if case.event == "pull_request":
         tree.git("switch", "-qc", "topic")
+    if habits.is_sparse:
+        tree.git("sparse-checkout", "set", "--no-cone", "/*", f"!/{edits.DIRECTORIES[1]}/")
+    if habits.has_stale_fork:
+        tree.git("remote", "rename", "origin", "upstream")
+        tree.git("remote", "add", "origin", "https://git.example.org/fork/prices")
+        for ref in ("heads/main", "remotes/upstream/main", "remotes/origin/main", "remotes/origin/old"):
+            tree.git("update-ref", f"refs/{ref}", "HEAD~")
+        tree.git("symbolic-ref", "refs/remotes/origin/HEAD", "refs/remotes/origin/old")
     for name in case.base.keys() - case.edited.keys():
         (directory / name).unlink()
     changed = {name: text for name, text in case.edited.items() if case.base.get(name) != text}
@@ -166,9 +187,12 @@ def _edited_clone(site: Site, case: Case, habits: Habits, directory: Path) -> Wo
     return tree
 
 
-async def _run(api: Api, tree: WorkingTree, environ: dict[str, str], *words: str) -> Outcome:
+async def _run(api: Api, tree: WorkingTree, environ: dict[str, str], *words: str) -> Outcome | None:
+    """Return the outcome of the command's run, or None if it has failed because the file needs no run."""
     async with asyncio.timeout(_TIMEOUT_S):
         code, out, err = await program.call(["run", FILE, "--json", *words], environ, directory=tree.directory)
+    if code == 1 and b"no task would run" in err:
+        return None
     assert out and code in {0, 1}, (out + err).decode()
     outcome = await _outcome_of(Ended(api, await api.run(json.loads(out)["id"])))
     assert (code == 0) == (outcome.state == "succeeded"), err.decode()

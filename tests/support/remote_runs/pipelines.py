@@ -46,6 +46,7 @@ class Case:
     base: dict[str, str]
     edited: dict[str, str]
     event: str = "push:main"
+    has_history: bool = False  # a colleague's commit follows that of `base`
 
     @property
     def is_warm(self) -> bool:
@@ -81,6 +82,22 @@ def case_of_example(example: Example) -> Case | None:
     scripts["preview.sh"] = '#!/bin/sh\nexec check "$1"\n'  # a simulated pull request has no number
     edited = dict.fromkeys(_FILES_OF_EXAMPLES, "edited\n") | scripts | {FILE: _runnable(document)}
     return Case(dict.fromkeys(_FILES_OF_EXAMPLES, "first\n"), edited, event)
+
+
+def case_of_git_commands() -> Case:
+    """Return a pull request whose tasks ask Git about the commit, and one of which needs files that are not edited."""
+    changed = "git diff --name-status --no-renames"
+    scripts = {
+        "branch": f'{changed} "origin/$PISTAGE_GIT_DEFAULT_BRANCH...HEAD"',
+        "base": f'{changed} "{{{{ .git.pull_request.base_commit }}}}" "$PISTAGE_GIT_COMMIT"',
+        "clean": 'git status --porcelain; test "$(git rev-parse HEAD)" = "{{ .git.commit }}"; echo clean',
+        "archive": "git archive HEAD api/staged web/plain | tar -xO",
+    }
+    tasks: Document = {name: {"checkout": {"depth": 0}, "run": script} for name, script in scripts.items()}
+    tasks["shallow"] = {"run": "git log --format=%T; cat web/plain web/link"}
+    tasks["reused"] = {"reuse": {"paths": ["web"]}, "run": "cat web/plain"}
+    document = {"on": {"pull_request": "main"}, "image": "busybox", "retry": 0, "tasks": tasks}
+    return Case({}, {FILE: json.dumps(document)}, "pull_request", has_history=True)
 
 
 def generated_case(seed: int) -> Case:

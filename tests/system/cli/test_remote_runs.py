@@ -127,6 +127,25 @@ async def test_several_files_end_with_one_line_of_skips_and_show_what_passed_wit
     assert err.splitlines()[-1] == "skipped in a remote run: remote/shop/prices/a#1/ship (deploys to live)"
 
 
+async def test_the_command_fails_only_if_no_file_has_run_a_step(api: Api, git: GitServer, tmp_path: Path) -> None:
+    files = {
+        ".pistage/preview.yaml": f"{ON}tasks: {{ship: {{deploys: staging, run: x}}}}",
+        ".pistage/scan.yaml": f"{ON}tasks: {{scan: {{secrets: {{A: key}}, run: x}}, db: {{changed: db, run: x}}}}",
+        ".pistage/test.yaml": f"{ON}tasks: {{web: {{changed: web, run: 'true'}}}}",
+    }
+    clone = await a_clone(api, git, tmp_path / "clone", files | {"db": "", "web": ""})
+    async with an_agent_for_remote_runs(tmp_path / "agent", api.url):
+        code, _, err = await clone.pistage("run --remote .pistage/preview.yaml")
+        assert (code, await runs_of(api)) == (1, []), err
+        assert "no task would run (ship: a remote run does not deploy to 'staging')" in err
+        code, _, err = await clone.pistage("run --remote")
+        assert code == 1 and "failed: no step of any file ran" in err, err
+        clone.write("web", "edited")
+        code, _, err = await clone.pistage("run --remote")
+    assert code == 0 and err.endswith(".pistage/preview.yaml: ship (deploys to staging)\n"), err
+    assert [run["state"] for run in await runs_of(api)] == ["succeeded"] * 4
+
+
 async def test_a_second_run_sends_little_but_another_user_sends_all(
     api: Api, git: GitServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,7 +8,7 @@ import pytest
 from tests.support import nightly
 from tests.support.manual_pipelines import ALL_EXAMPLES
 from tests.support.remote_runs.comparison import Habits, Laptop, a_laptop, compare
-from tests.support.remote_runs.pipelines import case_of_example, generated_case
+from tests.support.remote_runs.pipelines import case_of_example, case_of_git_commands, generated_case
 
 EXAMPLES = [one for one in ALL_EXAMPLES if one.language == "yaml" and one.is_of_repository]
 CASES = {one.at: case for one in EXAMPLES if (case := case_of_example(one))}
@@ -36,6 +36,17 @@ async def test_pipeline_of_the_manual_gives_the_results_of_a_push(laptop: Laptop
 async def test_generated_pipeline_gives_the_results_of_a_push(laptop: Laptop, tmp_path: Path, seed: int) -> None:
     pushed = await compare(generated_case(seed), HABITS[seed % len(HABITS)], laptop, tmp_path)
     assert any(pushed.logs.values()) or pushed.hits
+
+
+@pytest.mark.sandbox
+@pytest.mark.parametrize(
+    "habits", [Habits(is_sparse=True), Habits(commits=True, has_stale_fork=True)], ids=["sparse", "fork"]
+)
+async def test_git_shows_steps_what_it_shows_after_a_push(laptop: Laptop, tmp_path: Path, habits: Habits) -> None:
+    pushed = await compare(case_of_git_commands(), habits, laptop, tmp_path)
+    assert pushed.state == "succeeded"
+    assert "api/staged" in pushed.logs["branch"]
+    assert "of-a-colleague" not in pushed.logs["branch"]
 
 
 @pytest.mark.by_day("oci")

@@ -35,7 +35,7 @@ from pistage.config.layers import Config
 from pistage.config.local_mounts import open_tree
 from pistage.errors import Code, PistageError
 lazy from pistage.cli.commands.repositories.manual_runs import run_and_follow, start_repository_pipeline
-lazy from pistage.cli.commands.runs.remote_runs import run_remotely
+lazy from pistage.cli.commands.runs.remote_runs import find_target, run_remotely
 lazy from pistage.cli.commands.triggers import afters, schedules
 lazy from pistage.cli.foreground import follow_or_detach
 lazy from pistage.cli.local.working_tree import body_of, with_name
@@ -154,11 +154,12 @@ def run_verb(
         return _run_pushed_commit(config, target, option_keys | git_ref, follow)
 
     if tree is not None:
-        files = _choose_files(tree, config, choice, has_options=bool(inputs or start_node or only), is_remote=is_remote)
+        top, _file = tree
+        choose = partial(_choose_files, tree, config, choice, has_options=bool(inputs or start_node or only))
         if is_remote:
-            start = _remote_starter(files, option_keys, repository)
+            start = _remote_starter(top, config, choose, option_keys, repository)
         else:
-            top, _file = tree
+            files = choose()
             # The run is local, so suggested commands, such as `pistage watch`, must bypass a configured server.
             follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
             must_ask = bool(event or like) and not is_confirmed
@@ -226,19 +227,29 @@ def _choose_files(
     choice: EventChoice,
     *,
     has_options: bool,
-    is_remote: bool,
+    remote_default_branch: str | None = None,
 ) -> TreeFiles:
     """Choose the pipeline files to run. `tree` is the working tree's root, and the named file in it or None."""
-    if not is_remote:
+    if remote_default_branch is None:
         refuse_unless_local_runs(
             "the files in .pistage/ run on this machine, which needs",
             otherwise="run them on the cluster: pistage run --remote",
         )
-    return chosen_files(*tree, config, has_options=has_options, choice=choice, is_remote=is_remote)
+    return chosen_files(
+        *tree, config, has_options=has_options, choice=choice, remote_default_branch=remote_default_branch
+    )
 
 
-def _remote_starter(files: TreeFiles, option_keys: dict[str, Any], repository: str | None) -> _StartRuns:
-    return partial(run_remotely, files, option_keys, repository=repository)
+def _remote_starter(
+    top: Path,
+    config: Config[ClientConfig],
+    choose: Callable[..., TreeFiles],
+    option_keys: dict[str, Any],
+    repository: str | None,
+) -> _StartRuns:
+    """Find the cluster's repository, whose default branch decides which files a pull request would start."""
+    target = find_target(top, config, repository)
+    return partial(run_remotely, choose(remote_default_branch=target.default_branch), option_keys, target)
 
 
 def _run_and_list(start: _StartRuns, follow: FollowOptions, fmt: str) -> int:

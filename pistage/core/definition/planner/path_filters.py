@@ -222,7 +222,7 @@ def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
     never be skipped. `gang` is left out too. It only names the group of tasks with which this one shares an agent.
     """
     assert plan.git is not None, "only the plan of a commit has paths"
-    commit = plan.git.commit
+    commit = plan.git.as_seen.commit
     definition = (
         codec.to_json(Task, replace(task, gang=None)),
         *(codec.to_json(Volume, one) for one in plan.volumes if one.name in volumes_of(task)),

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pistage.core.definition.planner.graph import Needs
+from pistage.core.definition.planner.isolation import ActionUse
 from pistage.core.definition.readers.schedules import Schedules
 from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.plans.captions import Caption
@@ -32,6 +33,7 @@ class PlanParts(Frozen):
     with_changed: frozenset[str] = frozenset()  # the tasks that have `changed`
     with_approve: frozenset[str] = frozenset()  # the tasks that have `approve`, even if a `todo` replaces them
     paths: Mapping[str, NameFilter] = field(default_factory=dict)  # keyed by task name or WHOLE_FILE
+    action_uses: tuple[ActionUse, ...] = ()
 
     @property
     def used_networks(self) -> tuple[Network, ...]:

@@ -22,6 +22,7 @@ from pistage.core.definition.document.findings import (
 )
 from pistage.core.definition.keys.levels import HOMES
 from pistage.core.definition.other_tools.documents import ImportCheck, suggest_import
+from pistage.core.definition.planner.isolation import ActionUse
 from pistage.core.definition.planner.optional_secrets import has_optional_secrets, settle_optional_secrets
 from pistage.core.definition.planner.path_filters import fingerprints_of, with_changed_tasks
 from pistage.core.definition.planner.planning_pass import PlanningPass
@@ -60,6 +61,7 @@ class PlanningResult(Frozen):
     has_external_skips: bool = False  # the Git context or a missing secret may skip steps
     has_optional_secrets: bool = False  # the plan depends on which secrets exist
     has_unchanged_tasks: bool = False  # `changed` skips tasks
+    action_uses: tuple[ActionUse, ...] = ()  # the steps that each `dep` and `call` has become
 
 
 class Lint(Frozen):
@@ -298,4 +300,5 @@ def _result_of(planner: PlanningPass, plan: Plan, draft: Plan) -> PlanningResult
         has_external_skips=planner.renderer.skips_by_git,
         has_optional_secrets=has_optional_secrets(draft),
         has_unchanged_tasks=planner.renderer.skips_unchanged,
+        action_uses=planner.action_uses,
     )

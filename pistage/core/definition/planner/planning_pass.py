@@ -36,6 +36,7 @@ from pistage.core.definition.planner.agent_expression_checks import check_agent_
 from pistage.core.definition.planner.approvals import check_approvals, check_deployments, check_start
 from pistage.core.definition.planner.graph import colocation_groups, upstream_of, with_needs_past_skipped
 from pistage.core.definition.planner.input_validation import check_scheduled
+from pistage.core.definition.planner.isolation import ActionUse
 from pistage.core.definition.planner.matrix_checks import check_legs
 from pistage.core.definition.planner.pipeline_json import NAMELESS, plan_pipeline
 from pistage.core.definition.planner.plan_parts import PlanParts
@@ -114,6 +115,7 @@ class PlanningPass:
         self.events: Events | None = None
         self.paths: Mapping[str, NameFilter] = {}  # the `paths` filter of each task that has one
         self.with_changed: frozenset[str] = frozenset()  # the names of the tasks that have the key `changed`
+        self.action_uses: tuple[ActionUse, ...] = ()
         self.caption: Caption | None = None
         self.parameters: Mapping[str, str] = {}
         self.approvers: tuple[str, ...] = ()
@@ -414,6 +416,7 @@ class PlanningPass:
         self.paths = parts.paths
         self.caption = parts.caption
         self.with_changed = parts.with_changed
+        self.action_uses = parts.action_uses
         self.parameters = parts.parameters
         approvals = [task.approval for task in parts.tasks if task.approval]
         self.approvers = tuple(dict.fromkeys(approver for approval in approvals for approver in approval.by))

@@ -16,12 +16,15 @@ If the jobs of a matrix were planned one by one (`task.variants`), the first two
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Sequence
+import shlex
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import Final
 
 from pistage.core.definition.document.findings import Finding
 from pistage.core.definition.planner.graph import with_needs_past_skipped
+from pistage.core.definition.planner.isolation import ActionUse
 from pistage.core.definition.planner.local_runs import lacking_secret, refuse_skipped_choices, with_known_logins
+from pistage.core.definition.planner.only_choices import find_choice
 from pistage.core.definition.planner.path_filters import DataFlow
 from pistage.core.definition.planner.planning import PlanningResult
 from pistage.core.demand import Demand, demand_of_variant, demands_of, from_json, mismatches
@@ -31,22 +34,27 @@ from pistage.core.plans.plan import Plan, Step, Task, When
 from pistage.core.plans.secrets import ID_TOKEN, STORED_PROVIDER_TOKEN
 from pistage.core.plans.transforms import with_steps
 from pistage.core.plans.variants import with_each_task
-from pistage.core.plans.withheld import Withheld, WithheldNeed
+from pistage.core.plans.withheld import Withheld, WithheldNeed, may_hide_tests
 from pistage.value import replace
 
 #: If a task is skipped for one of these causes, the tasks after it are skipped too. They rely on a deployment that has
-#: not happened, as a smoke test does, or on the results of runs that were not awaited.
-_BLOCKING_NEEDS: Final = frozenset({WithheldNeed.DEPLOYMENT, WithheldNeed.WAIT})
+#: not happened, as a smoke test does, on the results of runs that were not awaited, or on a person's consent.
+_BLOCKING_NEEDS: Final = frozenset({WithheldNeed.DEPLOYMENT, WithheldNeed.WAIT, WithheldNeed.APPROVAL})
 
 
-def for_remote_run(planned: PlanningResult, secrets: Container[str], agents: Sequence[AgentInfo]) -> PlanningResult:
+def for_remote_run(
+    planned: PlanningResult, secrets: Container[str], actions: Container[str], agents: Sequence[AgentInfo]
+) -> PlanningResult:
     """Skip what a remote run may not do, list it in `Plan.withheld`, and add a warning for each cause.
 
-    `secrets` names the secrets that the run may get, and `agents` are those of its project. Raise PistageError
-    `invalid` if a task that `--only` selects is skipped.
+    `secrets` and `actions` name the secrets and the registered actions that the run may use, and `agents` are those of
+    its project. Raise PistageError `invalid` if a task that `--only` selects is skipped.
     """
-    skipper = _Skipper(secrets, agents)
-    plan = with_each_task(planned.plan, skipper.without_forbidden)
+    plan = planned.plan
+    closed = {pin.name for pin in plan.pins if pin.version and pin.name not in actions}  # 0 is not registered
+    chosen = {find_choice(plan, name).task.name for name in plan.only}
+    skipper = _Skipper(secrets, agents, chosen, [use for use in planned.action_uses if use.action in closed])
+    plan = replace(plan, tasks=tuple(map(skipper.without_forbidden, plan.tasks)))
     plan = skipper.without_unaccepted(plan)
     plan = skipper.without_dependents(plan, DataFlow.of(planned.plan))
     skipper.note_pushes(plan)
@@ -54,10 +62,13 @@ def for_remote_run(planned: PlanningResult, secrets: Container[str], agents: Seq
     # A fingerprint records a task's definition and `paths`, so that a later run can skip the task. A remote run offers
     # none to later runs. It keeps only those that explain its own skips: `relies_on` is set if a task passed earlier.
     fingerprints = tuple(fingerprint for fingerprint in plan.fingerprints if fingerprint.relies_on)
+    if plan.git is not None and plan.git.as_seen.commit != plan.git.commit:
+        plan = with_each_task(plan, _with_tree_commit)
     plan = replace(
         plan,
         tasks=with_needs_past_skipped(plan.tasks),  # if C needs B, B needs A, and B is skipped, C must still wait for A
         withheld=withheld,
+        pins=tuple(pin for pin in plan.pins if pin.name not in closed),  # none of their steps is left
         fingerprints=fingerprints,
         notify=(),  # a remote run sends no notifications
     )
@@ -72,25 +83,41 @@ def for_remote_run(planned: PlanningResult, secrets: Container[str], agents: Seq
 class _Skipper:
     """Skips tasks and steps, and collects the causes."""
 
-    def __init__(self, secrets: Container[str], agents: Sequence[AgentInfo]) -> None:
+    def __init__(
+        self, secrets: Container[str], agents: Sequence[AgentInfo], chosen: Container[str], closed: Sequence[ActionUse]
+    ) -> None:
         self._secrets = secrets
         self._agents = agents
+        self._chosen = chosen  # the tasks that `--only` names
+        # The action of each step that belongs to a closed action, by task and variant. The outermost call comes last.
+        self._closed_steps: dict[tuple[str, int | None], dict[str, str]] = {}
+        for use in closed:
+            steps = self._closed_steps.setdefault((use.task, use.variant), {})
+            steps |= dict.fromkeys(map(str, use.steps), use.action)
         self._causes: dict[Withheld, None] = {}  # used as an ordered set
 
     def without_forbidden(self, task: Task) -> Task:
-        """Skip a task that deploys or waits for other runs, and the steps that publish or lack a secret."""
+        """Skip a task that deploys or waits for others, and the steps that need what the run does not get."""
+        closed = [self._closed_steps.get((task.name, index), {}) for index in range(len(task.variants))]
+        jobs = tuple(map(self._job_without_forbidden, task.variants, closed, strict=True))
+        own = self._closed_steps.get((task.name, None), {})
+        return replace(self._job_without_forbidden(task, own), variants=jobs)
+
+    def _job_without_forbidden(self, task: Task, closed: Mapping[str, str]) -> Task:
         if task.skip_reason is not None:
             return task
         if task.deploys is not None:
             return self._skip(task, WithheldNeed.DEPLOYMENT, task.deploys)
         if task.wait is not None and task.wait.runs:
             return self._skip(task, WithheldNeed.WAIT)
+        if task.approval is not None and task.name not in self._chosen:
+            return self._skip(task, WithheldNeed.APPROVAL)
         task = with_known_logins(task, self._secrets)  # removes the logins of builds whose password is unavailable
-        return self._without_forbidden_steps(task)
+        return self._without_forbidden_steps(task, closed)
 
-    def _without_forbidden_steps(self, task: Task) -> Task:
+    def _without_forbidden_steps(self, task: Task, closed: Mapping[str, str]) -> Task:
         steps = [step for step in task.steps() if step.skip_reason is None]
-        cause_by_step = {step.id: cause for step in steps if (cause := self._cause_for(step, task))}
+        cause_by_step = {step.id: cause for step in steps if (cause := self._cause_for(step, task, closed))}
         if not cause_by_step:
             return task
         for cause in cause_by_step.values():
@@ -106,7 +133,9 @@ class _Skipper:
         first_cause = next(iter(cause_by_step.values()))
         return self._skip(task, first_cause.need, first_cause.name)
 
-    def _cause_for(self, step: Step, task: Task) -> Withheld | None:
+    def _cause_for(self, step: Step, task: Task, closed: Mapping[str, str]) -> Withheld | None:
+        if step.id in closed:
+            return Withheld(task=task.name, need=WithheldNeed.ACTION, name=closed[step.id])
         # `as_build` describes a `publish` step as a build that pushes the same tags with the same logins.
         if step.publish is not None and step.as_build is not None and step.as_build.may_push:
             return Withheld(task=task.name, need=WithheldNeed.PUBLISH)
@@ -150,7 +179,7 @@ class _Skipper:
         return False
 
     def without_dependents(self, plan: Plan, flow: DataFlow) -> Plan:
-        """Skip the tasks after a skipped deployment or wait, and those that use the data of any task skipped here."""
+        """Skip the tasks after a blocker, such as a deployment, and those that use the data of a task skipped here."""
         tasks = {task.name: task for task in plan.tasks}
         blocker_of = self._blockers_by_later_task(plan)
         skipped = {cause.task for cause in self._causes if _is_skipped(tasks[cause.task])}
@@ -162,7 +191,7 @@ class _Skipper:
         return replace(plan, tasks=tuple(tasks.values()))
 
     def _blockers_by_later_task(self, plan: Plan) -> dict[str, str]:
-        """Map each task that comes after a skipped deployment or wait, a "blocker", to the nearest such blocker.
+        """Map each task after a skipped deployment, wait or approval, a "blocker", to the nearest such blocker.
 
         In staging -> smoke -> production -> announce, `smoke` maps to `staging`, and `announce` to `production`.
         """
@@ -214,6 +243,12 @@ def _dependents_to_skip(flow: DataFlow, blocker_of: dict[str, str], skipped: set
     return dependency_of
 
 
+def _with_tree_commit(task: Task) -> Task:
+    if task.checkout is None or task.reuse is not None:  # a task with `reuse` gets neither `.git` nor the variables
+        return task
+    return replace(task, checkout=replace(task.checkout, has_tree_commit=True))
+
+
 def _pushes_a_build(job: Task) -> bool:
     if job.skip_reason is not None:
         return False
@@ -231,9 +266,7 @@ def _must_run_steps(planned: PlanningResult, withheld: Sequence[Withheld]) -> bo
 
     Such a run would otherwise succeed, and hide that nothing was tested.
     """
-    # Any skipped task may have tested the user's edit, except for deployments and the dependents of skips (`TASK`).
-    may_have_skipped_tests = any(one.need not in {WithheldNeed.DEPLOYMENT, WithheldNeed.TASK} for one in withheld)
-    if may_have_skipped_tests:
+    if any(may_hide_tests(one.need) for one in withheld):
         return True
     # If tasks were skipped because the user's edit does not touch their files, there may be nothing to test.
     has_unchanged = planned.has_unchanged_tasks or any(one.relies_on for one in planned.plan.fingerprints)
@@ -262,6 +295,8 @@ def _warnings(withheld: Sequence[Withheld]) -> Iterator[Finding]:
 def _hint(cause: Withheld) -> str | None:
     if cause.need is WithheldNeed.SECRET:
         return "it gets only secrets that have --untrusted, and neither --repo nor --environment"
+    if cause.need is WithheldNeed.APPROVAL:
+        return f"to run it: --only {shlex.quote(cause.task)}"
     if cause.need is WithheldNeed.AGENT:
         return "see allow_untrusted, allow_untrusted_build and allow_untrusted_docker of the agents"
     return None

@@ -115,6 +115,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         paths=graph.paths,
         with_changed=frozenset(graph.with_changed),
         with_approve=frozenset(graph.with_approve),
+        action_uses=tuple(graph.action_uses),
     )
 
 

@@ -42,6 +42,7 @@ from pistage.master.api.run_warnings import missing_among, missing_secrets, with
 from pistage.master.api.runs.remote_runs import RemotePlanner
 from pistage.master.api.views.runs import plan_view
 from pistage.master.planning.planner import Planner, Submission, document_in, finding_view, parse_submission
+from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import action_queries
@@ -57,6 +58,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
 
     given_values: SecretInputStore
     planner: Planner
+    watcher: Watcher | None = None
     #: Action descriptions, by SHA-256 of the text.
     _about: BoundedCache[str] = field(default_factory=lambda: BoundedCache(8 * limits.MIB))
 
@@ -338,7 +340,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         if submission.is_remote:  # the file comes from a working tree that the user uploads to the cluster
             self.callers.require(request, Permission.EDITOR)
             remote = RemotePlanner(self.replica, self.planner, project, self.callers.owner_of(request))
-            planned = await remote.preview(submission)
+            assert self.watcher is not None, "the handlers were made without a watcher"
+            planned = await remote.preview(submission, self.watcher)
         else:
             planned, _ = await self.planner.plan(submission, project)
             if submission.is_of_working_tree:

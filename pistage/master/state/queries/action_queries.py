@@ -17,6 +17,7 @@ _NEWEST: Final = """
 SELECT name, MAX(version) AS version, sha256, owner, at, allows_untrusted, is_accepted FROM action WHERE project = ?
 GROUP BY name ORDER BY name
 """
+_OPEN_NAMES: Final = "SELECT DISTINCT name FROM action WHERE project = ? AND allows_untrusted ORDER BY name"
 # Parameters: project, name and version. A NULL version matches every row, so the latest is used.
 _IS_ACCEPTED: Final = """
 SELECT COALESCE((SELECT is_accepted FROM action WHERE project = ? AND name = ? AND version = COALESCE(?, version)
@@ -130,8 +131,12 @@ def names(db: sqlite3.Connection, project: str, count: int) -> list[str]:
 
 def open_names(db: sqlite3.Connection, project: str) -> list[str]:
     """Return the names of the registered actions that untrusted runs may use."""
-    sql = "SELECT DISTINCT name FROM action WHERE project = ? AND allows_untrusted ORDER BY name"
-    return [name for (name,) in db.execute(sql, (project,))]
+    return [name for (name,) in db.execute(_OPEN_NAMES, (project,))]
+
+
+async def load_open_names(snapshot: Snapshot, project: str) -> set[str]:
+    """Like `open_names`, from a snapshot."""
+    return {row["name"] for row in await snapshot.rows(_OPEN_NAMES, (project,))}
 
 
 def newest(db: sqlite3.Connection, project: str, name: str) -> ActionText | None:

@@ -57,6 +57,11 @@ def files_in(made: Workspace) -> list[str]:
     return sorted(str(one.relative_to(made.directory)) for one in made.directory.rglob("*") if not one.is_dir())
 
 
+def last_changes(made: Workspace) -> list[str]:
+    """Return the changes of HEAD, such as "M path"."""
+    return made.git("show", "--format=", "--name-status", "--no-renames").replace("\t", " ").split("\n")
+
+
 def is_sent(remote: RemoteCheckouts, text: bytes) -> bool:
     """Return whether the last upload has `text` in a file, or in an object of a pack."""
     probe = WorkingTree(remote.directory / "probe")
@@ -82,14 +87,15 @@ async def test_steps_see_the_changes_and_the_tree_stays_untouched(tree: WorkingT
     (tree.directory / "gone/a").unlink()
     write(tree, {"changed": "edited\n", "new": "untracked\n", ".env": "hush"})
     before = state_of(tree.directory)
-    made = await remote(tree)
+    made = await remote(tree, depth=2)
     assert state_of(tree.directory) == before
-    assert made.git("status", "--porcelain", "--ignored").split("\n") == ["M  changed", "D  gone/a", "A  new"]
-    assert "-1\n+edited" in made.git("diff", "HEAD")
-    assert (made.git("log", "--format=%H"), made.git("describe", "--dirty")) == (commit, "v1-dirty")
+    assert (made.git("status", "--porcelain", "--ignored"), made.git("rev-list", "--count", "HEAD")) == ("", "2")
+    assert last_changes(made) == ["M changed", "D gone/a", "A new"]
+    assert "-1\n+edited" in made.git("show")
+    assert (made.git("rev-parse", "HEAD~"), made.git("describe", "--dirty")[:6]) == (commit, "v1-1-g")
     assert made.git("branch", "--show-current") == "main"
     assert_sound(made)
-    made.git("reset", "-q", "--hard")
+    made.git("reset", "-q", "--hard", "HEAD~")
     assert made.read("gone/a") == "2\n"
 
 
@@ -169,7 +175,7 @@ async def test_trees_before_and_after_the_first_commit(tmp_path: Path, remote: R
     assert (await remote(tree)).git("status", "--porcelain") == ""
     write(tree, {"a/b": "1", "empty": ""})
     made = await remote(tree, depth=0)
-    assert made.git("status", "--porcelain").split("\n") == ["A  a/b", "A  empty"]
+    assert last_changes(made) == ["A a/b", "A empty"]
     assert made.git("rev-parse", "--show-object-format") == algorithm
     tree.commit()
     tree.git("checkout", "-q", "--detach", commit := tree.commit({"a/b": "2"}))
@@ -181,31 +187,36 @@ async def test_trees_before_and_after_the_first_commit(tmp_path: Path, remote: R
 async def test_linked_worktree_with_a_conflict(tree: WorkingTree, remote: RemoteCheckouts) -> None:
     tree.commit({"a": "1\n"})
     tree.git("worktree", "add", "-q", "-b", "other", "../linked")
-    tree.commit({"a": "2\n"})
+    merged = tree.commit({"a": "2\n"})
     linked = Workspace(tree.directory.with_name("linked"))
     commit = linked.commit({"a": "3\n"})
     with pytest.raises(AssertionError):
         linked.git("merge", "main")
     made = await remote(linked)
-    assert (made.git("rev-parse", "other"), made.git("status", "--porcelain")) == (commit, "M  a")
+    assert made.git("status", "--porcelain") == ""
+    assert f"\nparent {commit}\nparent {merged}\n" in made.git("cat-file", "commit", "other")
     assert "<<<<<<<" in made.read("a")
     assert_sound(made)
 
 
 async def test_sparse_shallow_and_partial_clones(tree: WorkingTree, remote: RemoteCheckouts) -> None:
     tree.git("config", "uploadpack.allowFilter", "true")
+    (tree.directory / "out").mkdir()
+    (tree.directory / "out/link").symlink_to("a")
     for text in "123":
         tree.commit({"in/a": f"in {text}", "out/a": f"out {text}"})
     tree.git("clone", "-q", "--sparse", "--depth=2", "--filter=tree:0", f"file://{tree.directory}", "../clone")
     clone = Workspace(tree.directory.with_name("clone"))
     clone.git("sparse-checkout", "set", "--sparse-index", "in")
     made = await remote(clone, depth=0)
-    sparse, shallow = remote.warnings
-    assert "outside the sparse checkout: out/a" in sparse and "--unshallow" in shallow
-    assert made.git("status", "--porcelain") == "D  out/a"
-    assert b"out/a" not in remote.contents["listing"][1]
+    (shallow,) = remote.warnings
+    assert "--unshallow" in shallow
+    assert (made.git("status", "--porcelain"), made.read("out/link")) == ("", "out 3")
+    assert remote.contents["listing"][1].decode() == tree.git("ls-tree", "-r", "-z", "HEAD")
     assert (made.git("rev-list", "--count", "HEAD"), made.git("show", "HEAD~:out/a")) == ("2", "out 2")
     assert_sound(made)
+    write(clone, {"out": "a file in place of the directory"})
+    assert last_changes(await remote(clone, depth=2)) == ["A out", "D out/a", "D out/link"]
 
 
 async def test_commit_with_trees_that_git_would_not_write_today(tree: WorkingTree, remote: RemoteCheckouts) -> None:
@@ -318,10 +329,10 @@ async def test_files_that_a_filter_encrypts_arrive_as_in_a_clone(tree: WorkingTr
     tree.commit({".gitattributes": "keys/* filter=crypt\n"})
     write(tree, {"keys/edited": "hush edited\n", "keys/new": "hush new\n"})
     before = state_of(tree.directory)
-    made = await remote(tree)
+    made = await remote(tree, depth=2)
     assert state_of(tree.directory) == before
     assert not is_sent(remote, b"hush")
-    assert made.git("status", "--porcelain").split("\n") == ["M  keys/edited", "A  keys/new"]
+    assert last_changes(made) == ["M keys/edited", "A keys/new"]
     for name, text in {"same": b"fnzr", "edited": b"rqvgrq", "new": b"arj"}.items():
         assert (made.directory / "keys" / name).read_bytes().endswith(b"\nuhfu %s\n" % text)
     assert "filter" not in made.read(".git/config")
@@ -358,9 +369,9 @@ async def test_only_submodules_that_a_clone_would_fetch_are_sent(
     (tree.directory / "linked").symlink_to(tmp_path / "library")
     (tree.directory / "damaged/.git").unlink()
     (tree.directory / "damaged/.git").mkdir()
-    made = await remote(tree, has_submodules=True)
+    made = await remote(tree, has_submodules=True, depth=2)
     assert not is_sent(remote, b"hush")
-    assert made.git("status", "--porcelain") == "T  linked"
+    assert last_changes(made) == ["T linked"]
     assert "submodules that were not fetched: damaged" in remote.warnings[0]
 
 
@@ -378,9 +389,9 @@ async def test_every_kind_of_ignored_file_stays_on_the_machine(
     linked.git("rm", "-q", "--cached", "removed")
     write(linked, {".gitignore": "build/\ntracked\nremoved\n", "tracked": "2"})
     write(linked, dict.fromkeys(["global", "excluded", "build/a", "removed"], "hush"))
-    made = await remote(linked)
+    made = await remote(linked, depth=2)
     assert not is_sent(remote, b"hush")
-    assert made.git("status", "--porcelain").split("\n") == ["A  .gitignore", "D  build", "D  removed", "M  tracked"]
+    assert last_changes(made) == ["A .gitignore", "D build", "D removed", "M tracked"]
 
 
 async def test_name_that_git_rejects_is_reported(tree: WorkingTree, remote: RemoteCheckouts) -> None:
@@ -414,6 +425,21 @@ async def test_files_with_eol_crlf_arrive_as_in_a_clone(tree: WorkingTree, remot
         assert (made.directory / name).read_bytes() == b"a\r\nb\r\n"
     assert (made.directory / "line.bat").read_bytes() == b"no end"
     assert made.git("diff-files", "--name-only") == made.git("fsck", "--strict", "--no-dangling") == ""
+
+
+async def test_autocrlf_is_undone_in_files_that_a_checkout_rewrites(tree: WorkingTree, remote: RemoteCheckouts) -> None:
+    tree.git("config", "core.autocrlf", "true")
+    attributes = "*.c ident\n*.txt text working-tree-encoding=UTF-16LE\n"
+    wide = "one\r\n".encode("utf-16-le")
+    tree.commit({".gitattributes": attributes, "same.c": b"$Id$\r\n", "edited.c": b"", "same.txt": wide})
+    write(tree, {"edited.c": "$Id: outdated $\r\n"})
+    (tree.directory / "new.txt").write_bytes(wide)
+    made = await remote(tree)
+    tree.commit()
+    tree.git("clone", "-q", ".", "../clone")
+    for name in ("same.c", "edited.c", "same.txt", "new.txt"):
+        assert (made.directory / name).read_bytes() == (tree.directory / "../clone" / name).read_bytes()
+    assert_sound(made)
 
 
 async def test_file_that_stands_for_a_link_needs_a_valid_target(tree: WorkingTree, remote: RemoteCheckouts) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from pistage.wire.git import GitRemote
 from tests.support.agent.checkouts import CheckingOut, Workspace
-from tests.support.agent.uploaded_trees import RemoteCheckouts, facts_of
+from tests.support.agent.uploaded_trees import RemoteCheckouts, local_facts_of
 from tests.support.git.server import ENVIRONMENT, WorkingTree
 from tests.support.nightly import seeds
 
@@ -105,9 +105,10 @@ async def test_remote_checkout_equals_the_local_one_and_a_clone_of_a_commit(tmp_
     depth = (1, 2, 0)[seed // 4 % 3]
     remote = RemoteCheckouts(tmp_path)
     made = await remote(tree, depth=depth)
-    local = await CheckingOut(tmp_path, GitRemote(url=""), tree.directory)(facts_of(tree), depth=depth)
+    facts = await local_facts_of(tree)
+    local = await CheckingOut(tmp_path, GitRemote(url=""), tree.directory)(facts, depth=depth)
     tree.commit()
-    tree.git("clone", "-q", ".", "../clone")
+    tree.git("clone", "-q", *[f"--depth={depth}"] * bool(depth), f"file://{tree.directory}", "../clone")
 
     assert remote.contents["listing"][1] == output_of(tree, "ls-tree", "-r", "-z", "HEAD")
     files = files_of(made.directory)
@@ -115,8 +116,10 @@ async def test_remote_checkout_equals_the_local_one_and_a_clone_of_a_commit(tmp_
     assert without_cr(files) == without_cr(files_of(local.directory))
     if not MACHINES[seed % len(MACHINES)] and not ATTRIBUTES[seed % len(ATTRIBUTES)]:
         assert files == files_of(local.directory)
-    for words in (("status", "--porcelain", "-z"), ("diff", "--binary", "HEAD"), ("log", "--raw", "--format=%H %P")):
-        assert output_of(made, *words) == output_of(local, *words)
+    assert made.git("rev-parse", "HEAD") == local.git("rev-parse", "HEAD") == facts.tree_commit
+    clone = Workspace(tmp_path / "clone")
+    for words in (("status", "--porcelain", "-z"), ("diff", "--binary", "HEAD"), ("log", "--raw", "--format=%T")):
+        assert output_of(made, *words) == output_of(local, *words) == output_of(clone, *words)
     assert made.git("diff-files", "--name-only") == made.git("fsck", "--strict", "--no-dangling") == ""
 
 

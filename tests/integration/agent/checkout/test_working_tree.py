@@ -19,6 +19,7 @@ from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.git.working_files import colliding_paths
 from pistage.wire.git import GitRemote
 from tests.support.agent.checkouts import CheckingOut, Workspace
+from tests.support.agent.uploaded_trees import local_facts_of
 from tests.support.git.server import ENVIRONMENT, WorkingTree
 
 pytestmark = pytest.mark.real_clock("compares file times with the clock")
@@ -27,6 +28,7 @@ NONE = GitRemote(url="")
 
 
 def local(tree: WorkingTree, commit: str) -> GitFacts:
+    """Return the Git context of a local run that 0.7.0 has planned, whose edits are only staged."""
     return GitFacts(repository="", event=GitEvent.LOCAL, commit=commit, branch="main", directory=str(tree.directory))
 
 
@@ -63,6 +65,25 @@ async def test_checkout_has_uncommitted_files_but_no_ignored_files(
     assert (made.git("rev-parse", "HEAD"), made.git("rev-list", "--count", "HEAD")) == (commit, "1" if depth else "2")
 
 
+async def test_edits_are_committed_and_the_planned_commit_follows_later_edits(tmp_path: Path) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    commit = tree.commit({"a": "1"})
+    assert (await local_facts_of(tree)).tree_commit == commit
+    (tree.directory / "a").write_text("2")
+    before = state_of(tree.directory)
+    facts = await local_facts_of(tree)
+    check_out = CheckingOut(tmp_path, NONE, tree.directory)
+    made = await check_out(facts, depth=0)
+    assert state_of(tree.directory) == before
+    assert (made.git("rev-list", "HEAD").split(), made.git("status", "--porcelain")) == (
+        [facts.tree_commit, commit],
+        "",
+    )
+    (tree.directory / "a").write_text("3")
+    retried = await check_out(facts)
+    assert (retried.git("show", f"{facts.tree_commit}:a"), retried.git("rev-list", "--count", "HEAD")) == ("3", "1")
+
+
 async def test_tree_without_commits_can_be_checked_out_with_submodules(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
     inner = WorkingTree(tree.directory / "lib").commit({"a": "1"})
@@ -81,7 +102,7 @@ async def test_tree_that_the_agent_may_not_access_is_rejected(tmp_path: Path) ->
         await CheckingOut(tmp_path, NONE, opened)(local(WorkingTree(tmp_path / "tree" / "other"), ""))
 
 
-async def test_tracked_but_missing_files_are_reported(tmp_path: Path) -> None:
+async def test_files_outside_a_sparse_checkout_are_restored_and_missing_submodules_are_reported(tmp_path: Path) -> None:
     library, tree = WorkingTree(tmp_path / "library"), WorkingTree(tmp_path / "tree")
     library.commit({"a": "1"})
     for path in ("web/there", "web/missing"):
@@ -90,10 +111,10 @@ async def test_tracked_but_missing_files_are_reported(tmp_path: Path) -> None:
     tree.git("submodule", "deinit", "-q", "web/missing")
     tree.git("sparse-checkout", "set", "--sparse-index", "web")
     made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit), has_submodules=True)
-    sparse, submodules = made.remarks
-    assert sparse.endswith("outside the sparse checkout: api/b")
+    (submodules,) = made.remarks
+    assert (made.read("api/b"), made.git("status", "--porcelain")) == ("1", "")
     assert "submodules that were not fetched: web/missing;" in submodules
-    assert made.git("ls-files").split() == [".gitmodules", "web/missing", "web/there"]
+    assert made.git("ls-files").split() == [".gitmodules", "api/b", "web/missing", "web/there"]
     assert made.git("submodule", "status", "web/there")[0] not in "-+"
 
 
@@ -176,7 +197,7 @@ async def test_tree_on_a_windows_drive_gets_the_committed_modes_and_links(tmp_pa
     assert made.git("-c", "core.fileMode=true", "status", "--porcelain") == tree.git("status", "--porcelain") == ""
 
 
-async def test_assume_unchanged_and_skip_worktree_edits_are_staged(tmp_path: Path) -> None:
+async def test_assume_unchanged_and_skip_worktree_edits_are_left_out(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
     commit = tree.commit(dict.fromkeys("abc", "old"))
     tree.git("update-index", "--assume-unchanged", "a", "b")
@@ -184,7 +205,8 @@ async def test_assume_unchanged_and_skip_worktree_edits_are_staged(tmp_path: Pat
     for name in "abc":
         (tree.directory / name).write_text("edited")
     made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit))
-    assert {made.git("show", f":{name}") for name in "abc"} == {"edited"}
+    assert {made.git("show", f":{name}") for name in "abc"} == set(map(made.read, "abc")) == {"old"}
+    assert made.remarks[0].endswith("assume-unchanged or skip-worktree: a, b, c")
 
 
 async def test_nested_repos_lfs_pointers_and_shallow_history_are_reported(tmp_path: Path) -> None:

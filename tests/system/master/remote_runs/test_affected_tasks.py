@@ -19,7 +19,7 @@ tasks:
     matrix: {name: [api, web]}
     reuse: {paths: ['{{ .matrix.name }}/**']}
     run: grep good $PISTAGE_MATRIX_NAME/code modules/lock
-  docs: {paths: docs, run: cat docs/page}
+  docs: {paths: docs, run: cat docs/page, env: {COMMIT: '{{ .git.commit }}'}}
   schema: {changed: db, run: cat db/schema}
   gate: {when: .git.branch == 'release', approve: true, run: 'true'}
 """
@@ -117,6 +117,8 @@ async def test_changed_ignores_what_the_default_branch_has_gained_since(tmp_path
         await push(site, {"db/schema": "2"})
         assert executed(await clone.run(ada)) == []
         clone.tree.commit({"README": "never pushed"})
+        assert executed(await clone.run(ada)) == []
+        clone.tree.commit({"db/schema": "3"})
         assert executed(await clone.run(ada)) == ["schema"]
 
 

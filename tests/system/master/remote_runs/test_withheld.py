@@ -121,11 +121,53 @@ tasks:
         assert planned["plan"]["withheld"] == [{"task": "pushed", "need": "publish", "name": "", "is_whole": False}]
 
 
-async def test_an_approval_works_and_every_view_of_the_run_answers(tmp_path: Path) -> None:
+async def test_approvals_and_closed_actions_are_skipped_and_have_no_other_effect(tmp_path: Path) -> None:
+    text = """\
+name: CI
+on: push
+tasks:
+  test: [{run: 'true'}, {dep: Notify}, {dep: Open}]
+  jobs: {matrix: {word: [a, b]}, steps: [{run: 'echo {{ .matrix.word }}'}, {dep: Notify}]}
+  called: {call: Notify}
+  plan: {needs: test, approve: true, run: 'false'}
+  announce: {needs: plan, run: 'false'}
+  ship: {needs: test, steps: [{dep: Ship}]}
+  smoke: {needs: ship, run: 'false'}
+  elsewhere: {when: .git.branch == 'release', steps: [{dep: Notify}]}
+"""
+    actions = {
+        "Fails?untrusted=true": "name: Fails\nrun: 'false'\n",
+        "Open?untrusted=true": "name: Open\nrun: 'true'\n",
+        "Notify": "name: Notify\ntasks: {post: [{dep: Fails}]}\n",
+        "Ship": "name: Ship\ntasks: {ship: {deploys: production, run: 'false'}}\n",
+    }
+    async with a_site(tmp_path, PLAIN) as site:
+        api = site.watched.api
+        for path, action in actions.items():
+            assert (await api.call("PUT", f"/api/v1/actions/{path}", data=action))[0] == 201
+        clone = Clone(site, tmp_path / "clone")
+        clone.edit({FILE: text})
+        remote = await clone.run(await a_user(api, "ada", default="editor"))
+        assert (remote.shown["state"], executed(remote)) == ("succeeded", ["jobs:a", "jobs:b", "test"])
+        assert sorted(withheld_in(remote)) == [
+            ("announce", "task", "plan", True),
+            ("called/post", "action", "Notify", True),
+            ("jobs", "action", "Notify", False),
+            ("plan", "approval", "", True),
+            ("ship", "deployment", "production", True),
+            ("smoke", "task", "ship", True),
+            ("test", "action", "Notify", False),
+        ]
+        assert (await remote.retry()).shown["state"] == "succeeded"
+
+
+async def test_an_approval_that_only_names_works_and_every_view_of_the_run_answers(tmp_path: Path) -> None:
     text = "name: CI\non: push\ntasks:\n  approval: {approve: true, run: 'true'}\n  test: {run: 'false'}\n"
     async with a_site(tmp_path, text) as site:
         api = site.watched.api
-        _, run = await Clone(site, tmp_path / "clone").submit(await a_user(api, "ada", default="editor"))
+        _, run = await Clone(site, tmp_path / "clone").submit(
+            await a_user(api, "ada", default="editor"), only=["approval", "test"]
+        )
         await approve(await a_user(api, "bob", default="runner"), run["id"])
         remote = Ended(api, await api.ended(run["id"]))
         assert [task["state"] for task in remote.tasks.values()] == ["succeeded", "failed"]
@@ -174,14 +216,14 @@ tasks:
   late: {matrix: {os: [a]}, agent: 'os={{ .matrix.os }}', run: 'true'}
   variants: {matrix: {word: [a, b]}, run: 'echo {{ .matrix.word }}'}
 """
-    older = tuple(one for one in Feature if one is not Feature.RELEASE_0_7)
+    older = tuple(one for one in Feature if one not in {Feature.RELEASE_0_7, Feature.RELEASE_0_8})
     async with a_watched(tmp_path, text) as watched:
         api = watched.api
         clone = Clone(Site(watched), tmp_path / "clone")
         with monkeypatch.context() as patch:
             patch.setattr(type(api.master.context.replica), "command_version", versions.REMOTE_RUNS_SINCE - 1)
             status, refusal = await api.call("POST", "/api/v1/plan", json=clone.body())
-            assert (status, refusal["detail"]) == (409, "some masters do not support remote runs yet")
+            assert (status, refusal["detail"]) == (409, "some masters are too old for remote runs")
         _, run = await clone.submit(api)
         async with an_agent(api, features=older, labels={"os": "a"}):
             status, refusal = await api.call("POST", "/api/v1/plan", json=clone.body())

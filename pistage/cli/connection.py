@@ -24,7 +24,7 @@ from pistage.cli.arguments.options import client_options, logins_file, user_conf
 from pistage.cli.local.home import POLL_S, LocalDataDir
 from pistage.cli.local.system import refuse_unless_local_runs
 from pistage.cli.process import signals
-from pistage.cli.requested_runtime import check_local_runtime, note_ignored_runtime
+from pistage.cli.requested_runtime import check_runtime
 from pistage.cli.screen.approvals import awaited_approvals
 from pistage.cli.screen.stdio import print_message
 from pistage.cli.screen.terminal import one_line
@@ -160,7 +160,7 @@ async def connect(
         async with client_of(
             settings.server, read_token(settings), read_authority(settings), settings.project
         ) as client:
-            note_ignored_runtime(runtime)
+            await check_runtime(client, runtime, is_local=False)
             yield Connection(client=client)
         return
     refuse_unless_local_runs(
@@ -344,7 +344,7 @@ async def _connect_as_guest(stack: AsyncExitStack, request: _LocalRequest) -> Co
     client = await stack.enter_async_context(client_of((endpoint.url,), token, project=request.settings.project))
     connection = Connection(client=client)
     stack.enter_context(_watch_owner(home, endpoint, guest_lock, connection))
-    await check_local_runtime(client, request.runtime)
+    await check_runtime(client, request.runtime, is_local=True)
     return connection
 
 

@@ -6,7 +6,6 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from pistage.cli.local.home import POLL_S
-from pistage.cli.screen.stdio import print_message
 from pistage.client.blocking import pause
 from pistage.errors import Code, PistageError
 
@@ -14,36 +13,27 @@ if TYPE_CHECKING:
     from pistage.client import Client
 
 _AGENT_WAIT_S: Final = 15.0  # `pistage dev` accepts commands before its agent has connected
+_ON_THIS_MACHINE: Final = "run on this machine, with --server ''"
 
 
-async def check_local_runtime(client: Client, runtime: str | None) -> None:
-    """Compare `runtime`, the value of `--runtime`, with the local cluster that another process is running.
+async def check_runtime(client: Client, runtime: str | None, *, is_local: bool) -> None:
+    """Raise PistageError unless all agents of a running cluster have `runtime`, the value of `--runtime`.
 
-    Print a note if that cluster uses a different runtime. If the user asked for an isolating runtime such as `docker`,
-    raise PistageError unless the cluster is known to isolate steps too.
+    `is_local` means that another process runs the cluster in the data directory. Otherwise it is a configured server.
     """
     if runtime is None:
         return
     running = await _fetch_runtimes(client)
-    if runtime != "host":
-        _refuse_unless_isolated(runtime, running)
-    if running != {runtime}:
-        note_ignored_runtime(runtime)
-
-
-def note_ignored_runtime(runtime: str | None) -> None:
-    if runtime is not None:
-        print_message(f"note: --runtime {runtime} is ignored: the running cluster has its own agents", fg="yellow")
-
-
-def _refuse_unless_isolated(runtime: str, running: set[str]) -> None:
-    hint = "stop that cluster (`pistage dev` or another `pistage run`), or use another --data-dir"
-    if "host" in running:
-        message = f"--runtime {runtime}: a local cluster is running, and would run the steps on host, without isolation"
-        raise PistageError(Code.CONFLICT, message, hint=hint)
+    if running == {runtime}:
+        return
+    cluster = "a local cluster is running" if is_local else "a server is configured"
+    other = "stop that cluster (`pistage dev` or another `pistage run`), or use another --data-dir"
+    hint = f"omit --runtime; or {other if is_local else _ON_THIS_MACHINE}"
     if not running:
-        message = f"--runtime {runtime}: a local cluster is running, and its runtime is unknown: no agent is connected"
+        message = f"--runtime {runtime}: {cluster}, and its runtime is unknown: no agent is connected"
         raise PistageError(Code.UNAVAILABLE, message, hint=hint)
+    message = f"--runtime {runtime}: {cluster}, and would run the steps on {' or '.join(sorted(running))}"
+    raise PistageError(Code.CONFLICT, message, hint=hint)
 
 
 async def _fetch_runtimes(client: Client) -> set[str]:

@@ -46,7 +46,10 @@ _AGENTS_LISTED_MAX: Final = 20
 #: After the live view, this many log lines are printed for each of the first `_FAILED_LOGS_MAX` failed tasks.
 _FAILED_LOG_LINES: Final = 50
 _FAILED_LOGS_MAX: Final = 3
-_NO_SERVER_HINT: Final = "without a server only this machine runs tasks: see pistage doctor, or set --server"
+_NO_SERVER_HINT: Final = (
+    "without a server only this machine runs tasks: see pistage doctor, or set --server; --runtime sandbox ignores "
+    "images and tools, and with PISTAGE_OCI_BEST_EFFORT=true the runtime oci leaves out what it cannot provide"
+)
 EXIT_CODES: Final = {"succeeded": 0, "failed": 1, "lost": 1, "cancelled": 3}
 
 

@@ -25,6 +25,13 @@ _SECTION = re.compile(r"^## (.+)$", re.MULTILINE)
 _END_OF_BLOCK = "--- end of the block ---"
 _FILE = re.compile(r"# (\S+\.\w+)\n")
 
+#: The manual tells a reader without an engine to add this option to local runs.
+_WITHOUT_CONTAINERS = """case "$DOCKER_HOST ${PISTAGE_SERVER:-none} $*" in
+  *--runtime* | *--remote*) ;;
+  *"/no-engine.sock none run"*) set -- "$@" --runtime sandbox ;;
+esac
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class Example:
@@ -95,7 +102,8 @@ class Reader:
         self._runtime, self._prefix = runtime, prefix
         self.home = self.directory = home
         (home / "bin").mkdir()
-        write_script(home / "bin/pistage", f'exec "{sys.executable}" -m pistage "$@"')
+        options = _WITHOUT_CONTAINERS if runtime == "sandbox" else ""
+        write_script(home / "bin/pistage", f'{options}exec "{sys.executable}" -m pistage "$@"')
         (home / ".gitconfig").write_text("[user]\nname = Ann\nemail = ann@example.org\n")
         kept = {
             name: value for name, value in os.environ.items() if not name.startswith(("PISTAGE_", "XDG_", "DOCKER"))

@@ -22,6 +22,7 @@ from pistage.config.layers import load
 from pistage.config.local_mounts import opened_trees
 from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core.plans.languages import DEFAULTS, SHELL
+from pistage.core.plans.variants import and_variants
 from pistage.core.runtimes import RUNTIMES, WITH_IMAGES
 from pistage.errors import Code, PistageError
 from pistage.file_status import exists
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from pistage.cli.local.home import LocalDataDir
+    from pistage.core.plans.plan import Plan
     from pistage.core.runtimes import RuntimeName
 
 EPHEMERAL = "127.0.0.1:0"
@@ -48,16 +50,20 @@ _LEASE_S = 86400.0
 _NOTICES_S = 5.0
 #: macOS starts a process with a limit of 256, and may reject a limit above this one (OPEN_MAX).
 _MACOS_OPEN_FILES = 10_240
+#: What the user has chosen with a `--runtime` that has no images.
+_IMAGES_IGNORED = {
+    "sandbox": "no containers: steps run in a sandbox without a network, and their images are NOT used",
+    "host": "no isolation: steps run as plain processes of your user, and their images are NOT used",
+}
 
 
 class RuntimeChoice(Frozen):
     """The runtime chosen for an embedded agent, its options, and a note that explains the choice to the user."""
 
     runtime: RuntimeName
-    ignores_images: bool
-    # True if `oci` was chosen automatically. It then runs a task even if the machine lacks a feature that the task
-    # requests, such as resource limits, so that it accepts every task that the sandbox runtime would run.
-    is_best_effort: bool = False
+    ignores_images: bool  # only if the user has asked for a runtime without images
+    # Set if the sandbox was chosen automatically: why this machine has no containers. A run with an image is refused.
+    why_no_containers: str = ""
     note: str = ""
     open_paths: tuple[str, ...] = ()  # host directories that steps may mount
 
@@ -100,6 +106,7 @@ async def cluster(
     """
     cluster_token = home.token(token)
     from_env = _settings_in(os.environ)
+    why_no_containers = choice.why_no_containers if choice else ""
     settings = MasterConfig(
         data_dir=home.master_dir,
         listen=listen,
@@ -107,7 +114,7 @@ async def cluster(
         public_url=from_env.public_url if is_lasting else "",
         notice_allow=from_env.notice_allow,
         notice_proxy_resolves=from_env.notice_proxy_resolves,
-        default_image=from_env.default_image or DEFAULT_IMAGE,
+        default_image=from_env.default_image or ("" if why_no_containers else DEFAULT_IMAGE),
         cluster_key_file=_cluster_key_file(home),
         lost_cluster_keys=from_env.lost_cluster_keys,
     )
@@ -115,6 +122,8 @@ async def cluster(
     # that the user has allowed the agent to copy.
     read_trees = partial(opened_trees, home.agent_dir)
     async with Master(settings, token=cluster_token, takes_working_trees=True, opened_trees=read_trees) as master:
+        if why_no_containers:
+            master.context.planner.check_runs_with(partial(_refuse_images, why_no_containers, is_lasting=is_lasting))
         endpoint = Endpoint(
             url=master.url,
             pid=os.getpid(),
@@ -129,6 +138,20 @@ async def cluster(
                 await master.deliver_due_notices(_NOTICES_S)
             finally:
                 home.withdraw()
+
+
+def _refuse_images(why_no_containers: str, plan: Plan, *, is_lasting: bool) -> None:
+    """Raise PistageError `conflict` if a task names an image, which would otherwise wait for an engine."""
+    for task in and_variants(tuple(task for task in plan.tasks if task.skip_reason is None)):
+        image = next((one.image for one in task.contexts if task.needs_image(one)), None)
+        if image is not None and task.skip_reason is None:
+            message = f"task {task.name!r} needs the image {image}, but this machine has no containers"
+            option = "restart pistage dev with" if is_lasting else "pass"
+            hint = (
+                f"start a Docker engine{' and restart pistage dev' if is_lasting else ''}; or {option} --runtime "
+                "sandbox, which ignores images and uses this machine's programs"
+            )
+            raise PistageError(Code.CONFLICT, f"{message} ({why_no_containers})", hint=hint)
 
 
 def _cluster_key_file(home: LocalDataDir) -> Path | None:
@@ -174,9 +197,8 @@ def _agent_settings(*prefixes: str) -> dict[str, Any]:
     return {key: getattr(loaded.settings, key) for key in loaded.settings.model_dump(exclude_unset=True)}
 
 
-def _oci_settings(home: LocalDataDir, choice: RuntimeChoice) -> dict[str, Any]:
-    from_env = oci_probes.oci_settings(home.agent_dir).model_dump(exclude_unset=True, exclude={"data_dir"})
-    return {"oci_best_effort": choice.is_best_effort, **from_env}
+def _oci_settings(home: LocalDataDir) -> dict[str, Any]:
+    return oci_probes.oci_settings(home.agent_dir).model_dump(exclude_unset=True, exclude={"data_dir"})
 
 
 @asynccontextmanager
@@ -206,7 +228,7 @@ async def _agent(
         disk_free_min=0,  # no other agent could take the task, so it would wait forever
         **_agent_settings("PISTAGE_PULL", "PISTAGE_STEP_DEFAULTS", "PISTAGE_ENGINE_IMAGE", "PISTAGE_ALLOW_UNTRUSTED_"),
         **(_kubernetes_settings() if choice.runtime == "kubernetes" else {}),
-        **(_oci_settings(home, choice) if choice.runtime == "oci" else {}),
+        **(_oci_settings(home) if choice.runtime == "oci" else {}),
     )
     registered = asyncio.Event()
     agent = AgentService(settings, token=token, on_registered=registered.set)
@@ -251,7 +273,9 @@ async def _chosen(
         await _require_engine()
     if asked is not None:
         assert asked in RUNTIMES
-        return RuntimeChoice(runtime=asked, ignores_images=asked not in WITH_IMAGES, note=_note(asked, ""))
+        return RuntimeChoice(
+            runtime=asked, ignores_images=asked not in WITH_IMAGES, note=_IMAGES_IGNORED.get(asked, "")
+        )
     return await _first_usable(home, open_paths)
 
 
@@ -277,11 +301,12 @@ async def _first_usable(home: LocalDataDir | None, open_paths: Sequence[str]) ->
         if oci.is_usable:
             other = "with --runtime sandbox they use this machine's programs, and need no image"
             note = f"{why}: steps run in containers without Docker (runtime oci); {other}"
-            return RuntimeChoice(runtime="oci", ignores_images=False, is_best_effort=True, note=note)
+            return RuntimeChoice(runtime="oci", ignores_images=False, note=note)
         why = f"{why}; oci: {oci.reason}"
     sandbox = await probes.probe_sandbox()
     if sandbox.is_usable:
-        return RuntimeChoice(runtime="sandbox", ignores_images=True, note=_note("sandbox", why))
+        note = f"no containers ({why}): steps without an image run in a sandbox on this machine, without a network"
+        return RuntimeChoice(runtime="sandbox", ignores_images=False, why_no_containers=why, note=note)
     raise PistageError(
         Code.UNAVAILABLE,
         f"no runtime is available: no containers ({why}) and no sandbox ({sandbox.reason})",
@@ -301,16 +326,3 @@ async def _chosen_on_macos(asked: str | None, *, may_wait: bool) -> RuntimeChoic
         if not engine.is_usable:
             raise PistageError(Code.UNAVAILABLE, engine.reason, hint=engine.hint or START_MACOS_ENGINE)
     return RuntimeChoice(runtime="docker", ignores_images=False)
-
-
-def _note(runtime: str, reason: str) -> str:
-    """Return the warning for a runtime that ignores images, or "". `reason` is why containers are unavailable."""
-    because = f" ({reason})" if reason else ""
-    match runtime:
-        case "sandbox":
-            where = "in a sandbox on this machine, without a network"
-            return f"no containers{because}: steps run {where}, and their images are NOT used"
-        case "host":
-            return "no isolation: steps run as plain processes of your user, and their images are NOT used"
-        case _:
-            return ""

@@ -334,11 +334,16 @@ class Planner:
         self._queue = PlanningQueue(self._run_jobs)
         self._yaml_cache: BoundedCache[YamlText] = BoundedCache(limits.RECENT_PLANS_BYTES_MAX)
         self._check_paths: CheckPaths | None = None
+        self._check_run: Callable[[Plan], None] | None = None
         self._resolve_calls: ResolveCalls | None = None
 
     def resolve_calls_with(self, resolve: ResolveCalls) -> None:
         """Install the reader of the files of other repositories. Like `check_paths_with`, it needs the Git clones."""
         self._resolve_calls = resolve
+
+    def check_runs_with(self, check: Callable[[Plan], None]) -> None:
+        """Install a function that may refuse the plan of a run which a user starts, by raising PistageError."""
+        self._check_run = check
 
     def check_paths_with(self, check: CheckPaths) -> None:
         """Install the function that checks planned runs for stale path patterns, which used to match files but no
@@ -369,6 +374,8 @@ class Planner:
         Unlike the method `plan`, this has a side effect: it stores the secret values that were submitted with the run.
         """
         planned, text = await self.plan(submission, project)
+        if self._check_run is not None and submission.is_direct:
+            self._check_run(planned.plan)
         await self._store_secrets(planned.secrets, project, owner)
         is_backfill = submission.scheduled is not None and submission.scheduled.is_backfill
         ignores_paths = is_backfill or submission.is_remote

@@ -152,6 +152,7 @@ class OciContainer(OciSupervisor):
             return order(SupervisorOrder.USER, user or "0")
         if not is_root(user):
             reason = f"this agent cannot run as the user {user}: {'; '.join(privileges.lacks)}"
+            reason += "; with oci_best_effort (PISTAGE_OCI_BEST_EFFORT=true), root replaces the user of an image"
             raise ExecutionError(FailureClass.REFUSED, reason)
         return b""  # no request is needed, because the supervisor already runs as root
 

@@ -278,7 +278,7 @@ def test_run_that_asks_for_isolation_is_refused_by_a_local_cluster_on_the_host(s
     dev = shell.start("dev", "--runtime", "host", "--listen", "127.0.0.1:0")
     wait_for(dev, "everything else")
     file = shell.file("mark.yaml", f"name: Mark\nrun: echo ran >>{shell.home}/mark\n")
-    assert b"--runtime host is ignored" not in shell("run", "--runtime", "host", file).stderr
+    shell("run", "--runtime", "host", file)
     script = shell.file("mark.sh", f"echo ran >>{shell.home}/mark\n")
     for verb, runtime, target in (("run", "sandbox", file), ("retry", "docker", "Mark#1"), ("script", "oci", script)):
         assert b"would run the steps on host" in shell(verb, "--runtime", runtime, target, code=2).stderr
@@ -286,11 +286,18 @@ def test_run_that_asks_for_isolation_is_refused_by_a_local_cluster_on_the_host(s
 
 
 @pytest.mark.sandbox
-def test_isolated_local_cluster_runs_a_pipeline_for_another_runtime_with_a_note(shell: Shell) -> None:
-    dev = shell.start("dev", "--runtime", "sandbox", "--listen", "127.0.0.1:0")
-    wait_for(dev, "everything else")
-    done = shell("run", "--runtime", "docker", shell.file("a.yaml", "name: A\nrun: 'true'\n"))
-    assert b"--runtime docker is ignored" in done.stderr
+def test_sandbox_that_nobody_asked_for_runs_only_files_without_an_image(shell: Shell) -> None:
+    plain = shell.file("plain.yaml", "name: Plain\nrun: echo ran\n")
+    tasks = "{first: {run: echo ran}, then: {needs: first, image: alpine, run: echo ran}}"
+    with_image = shell.file("image.yaml", f"name: Image\ntasks: {tasks}\n")
+    refused = shell("run", with_image, code=2)
+    assert (refused.stdout, b"task 'then' needs the image alpine" in refused.stderr) == (b"", True)
+    assert b"pass --runtime sandbox" in refused.stderr
+    assert shell("run", "--runtime", "sandbox", with_image).stdout.count(b"| ran") == 2
+    wait_for(shell.start("dev", "--listen", "127.0.0.1:0"), "everything else")
+    assert shell.inside("run", plain).stdout == b"ran\n"
+    assert b"restart pistage dev with --runtime sandbox" in shell.inside("run", with_image, code=2).stderr
+    assert b"would run the steps on sandbox" in shell.inside("run", "--runtime", "docker", plain, code=2).stderr
 
 
 def test_dev_lease_is_long_enough_to_survive_a_suspend(shell: Shell) -> None:

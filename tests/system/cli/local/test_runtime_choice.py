@@ -42,7 +42,7 @@ async def chosen(directory: Path) -> RuntimeChoice:
 
 async def test_sandbox_is_chosen_with_a_note_if_no_registry_is_reachable(tmp_path: Path) -> None:
     choice = await chosen(tmp_path)
-    assert choice.runtime == "sandbox"
+    assert (choice.runtime, choice.ignores_images) == ("sandbox", False)
     assert "no engine answers at" in choice.note
     assert "oci: alpine:3 cannot be pulled from http://127.0.0.1:" in choice.note
 
@@ -80,7 +80,7 @@ async def test_sandbox_is_chosen_if_a_mount_contains_the_data_directory(tmp_path
 
 
 @pytest.mark.engine
-def test_automatically_chosen_oci_accepts_whatever_the_sandbox_runs(tmp_path: Path, archives: str) -> None:
+def test_automatically_chosen_oci_leaves_out_missing_features_only_on_request(tmp_path: Path, archives: str) -> None:
     text = """
 name: Modest
 image: 'nonroot:1'
@@ -92,6 +92,9 @@ run: echo "I am $(id -u)"
     words = [*as_ordinary_user(tmp_path / "home", has_subordinate_ids=False), *PISTAGE, "run", "-"]
     environ = {name: os.environ[name] for name in ("PATH", "DOCKER_HOST", *no_registry())}
     environ["PISTAGE_IMAGE_ARCHIVES"] = archives
+    done = subprocess.run(words, env=environ, input=text, capture_output=True, text=True, timeout=240, check=False)
+    assert (done.returncode, done.stdout, "PISTAGE_OCI_BEST_EFFORT=true" in done.stderr) == (6, "", True), done.stderr
+    environ["PISTAGE_OCI_BEST_EFFORT"] = "true"
     done = subprocess.run(words, env=environ, input=text, capture_output=True, text=True, timeout=240, check=False)
     assert (done.returncode, "I am 0" in done.stdout) == (0, True), done.stderr
     for said in ("(runtime oci)", "NOT enforced", "regardless of the image's user", "external networks and drivers"):

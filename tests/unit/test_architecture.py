@@ -101,6 +101,7 @@ _CLI_SHARED = {
     "simulated_events",
     "tree_upload",
     "working_tree_runs",
+    "remote_previews",
 }
 INSIDE: dict[str, dict[str, set[str]]] = {
     "master": {

@@ -73,7 +73,7 @@ async def _add_repository(
     """
     place = repository.place
     listed = await list_tree(tree.git)
-    present = await run_in_thread(list, working_files(tree.top, listed))
+    present = await run_in_thread(lambda: list(working_files(tree.top, listed)))
     copied = {one.path for one in present}
     scratch = Path(tempfile.mkdtemp(dir=files.scratch))
     # From here on, `tree.git` writes its index and new objects to `scratch` instead of the user's repository.

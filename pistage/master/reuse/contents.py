@@ -211,7 +211,7 @@ class ContentDigests:
 
 async def _digests_of_staged(
     top: str, prefix: str, listed: tree.TreeListing, present: Sequence[tree.WorkingFile], patterns: Patterns
-) -> dict[str, str]:
+) -> Mapping[str, str]:
     """Return the digests of the matching files that a checkout takes from Git's index instead of the disk."""
     matches = expression_of_list(patterns).fullmatch
     repository = LocalRepository(Path(top, prefix), COMMAND_S)

@@ -159,11 +159,10 @@ def run_verb(
         if is_remote:
             start = _remote_starter(top, config, choose, option_keys, repository)
         else:
-            files = choose()
             # The run is local, so suggested commands, such as `pistage watch`, must bypass a configured server.
             follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
             must_ask = bool(event or like) and not is_confirmed
-            start = partial(_run_tree_locally, top, files, option_keys, must_ask=must_ask)
+            start = partial(_run_tree_locally, top, choose(), option_keys, must_ask=must_ask)
         # `follow.report` is set for JSON or YAML output. Without a target, several files may run, so that is a list.
         return _run_and_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
 

@@ -1,8 +1,9 @@
 """Records the data that a release stores: `python tests/released/record.py PISTAGE NAME`, once for each release.
 
 PISTAGE is the command of that release. A master and an agent run as processes, use every feature, and are killed during
-a run. Their directories, the Git provider's state and the API responses are saved as `data-NAME.tar.gz` in this
-directory.
+a run. Their directories, a backup, the archive, the Git provider's state and the API responses are saved as
+`data-NAME.tar.gz` in this directory. The master's state is set back to its last checkpoint, as after a power loss, so
+its Raft log has an unapplied tail.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ import hashlib
 import hmac
 import json
 import os
+import shutil
+import sqlite3
 import subprocess
 import sys
 import tarfile
@@ -19,6 +22,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +37,9 @@ SECRET = "secret-of-released-data"
 PASSWORD = "password-of-released-data"
 MASTER_FLAGS = ("--lease", "10m", "--disk-free-min", "0", "--notice-allow", "127.0.0.1/32", "--audit-kept", "36500d")
 FLAGS = ("--allow-host-runtime", "--ignore-images", "--name", "worker")
+#: A log that is only in the archive has its URL. With this one, the record works in any working directory.
+ARCHIVE_URL = "file:///proc/self/cwd/archive"
+UNARCHIVED = "SELECT id FROM run WHERE output_bytes > 0 AND finished_at AND id NOT IN (SELECT run_id FROM archived)"
 
 #: The recorded responses have the result of each pipeline. `waits` finds no agent; `goes on` is still running at the
 #: end.
@@ -144,6 +151,19 @@ tasks:
     files: {once/: once.rows, each/: each.rows, built/: build.program}
     run: cat once/rows.csv each/*/rows.csv built/*/target
 """,
+    "hides failures": """
+name: hides failures
+image: none
+tasks:
+  test:
+    artifacts: {program: [junit.xml, absent.txt]}
+    reports: {junit: junit.xml}
+    run: |
+      false | true
+      echo '<testsuite><testcase name="adds"><failure/></testcase></testsuite>' >junit.xml
+  build: {when: false, artifacts: {site: public}, run: 'true'}
+  publish: {needs: [test, build], files: [build.site], run: 'true'}
+""",
 }
 CALLED = """
 name: Export
@@ -159,6 +179,7 @@ schedule: {cron: "0 3 1 1 *", timezone: Europe/Berlin, overlap: skip, with: {day
 with: {day: sunday}
 run: echo "{{ .day }}"
 """
+TOLERATED = "name: tolerated\nimage: none\nschedule: '0 0 3 1 1 ? 2150'\nrequire_approval: true\nrun: echo ran | cat\n"
 AFTER = "name: follows\nimage: none\nafter: {pipeline: succeeds, state: succeeded}\nrun: echo follows\n"
 ACTION = 'name: Greet\nimage: none\ninputs: {who: {type: string, required: true}}\nrun: echo "hello {{ .who }}"\n'
 #: The first commit of the repository. The task `docs` is skipped for most later ones.
@@ -238,7 +259,7 @@ tasks:
     deploys: production
     secrets: {KEY: release-key, SPARE: {name: absent, optional: true}}
     outputs: [environment_url]
-    run: echo "shipped $(cat version)"; echo https://billing.example >"$PISTAGE_OUTPUTS/environment_url"
+    run: echo "shipped $(cat version)" | cat; echo https://billing.example >"$PISTAGE_OUTPUTS/environment_url"
 """,
     "version": "0\n",
 }
@@ -325,6 +346,7 @@ class Cluster:
         }
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.key = directory / "cluster.key"  # absent from the data of a release without secrets
+        self.archive = directory / "archive"  # only in the records of one master, from 0.7.0 on
         self.forge = RecordedForge(directory / "forge") if (directory / "forge").exists() else None
 
     def make_key(self) -> None:
@@ -335,7 +357,9 @@ class Cluster:
 
     def serve(self, role: str, *flags: str) -> None:
         command = [*self.pistage, "serve", "--role", role, "--data-dir", str(self.directory / role), *flags]
-        self.processes[role] = subprocess.Popen(command, env=self.environ, stderr=subprocess.DEVNULL)
+        self.processes[role] = subprocess.Popen(
+            command, env=self.environ, cwd=self.directory, stderr=subprocess.DEVNULL
+        )
 
     def start(self) -> None:
         listen = self.url.removeprefix("http://")
@@ -346,7 +370,12 @@ class Cluster:
         return (
             *MASTER_FLAGS,
             *(("--cluster-key-file", str(self.key), "--secret-variables", "LATER") if self.key.exists() else ()),
+            *(("--archive", ARCHIVE_URL, "--archive-after", "1s") if self.archive.exists() else ()),
         )
+
+    def command(self, *words: str) -> None:
+        environ = self.environ | {"PISTAGE_SERVER": self.url}
+        subprocess.run([*self.pistage, *words], env=environ, cwd=self.directory, stdout=subprocess.DEVNULL, check=True)
 
     def start_agent(self) -> None:
         """Start the agent, unless it is already running."""
@@ -453,6 +482,8 @@ def do_some_of_everything(cluster: Cluster) -> None:
     if "/api/v1/environments/{name}/resume" in routes:
         use_calls(cluster)
         roll_back_a_release(cluster)
+    if "/api/v1/stops" in routes:
+        store_what_later_releases_refuse(cluster)
     if cluster.forge is not None:
         leave_statuses_unposted(cluster, cluster.forge)
     until(lambda: all(run["finished_at"] for run in call("GET", "/api/v1/runs")["items"]))
@@ -591,6 +622,16 @@ def roll_back_a_release(cluster: Cluster) -> None:
     until(lambda: cluster.json("GET", BILLING_ROUTE)["unposted"] == [])
 
 
+def store_what_later_releases_refuse(cluster: Cluster) -> None:
+    """Store a green run with hidden failures, a schedule with an ignored key, and a secret with a value for each
+    repository.
+    """
+    cluster.reaches(cluster.run("hides failures"), "succeeded")
+    cluster.json("POST", "/api/v1/runs", TOLERATED)
+    for name in (REPOSITORY, WEBSITE):
+        cluster.json("PUT", "/api/v1/secrets/cdn-key", {"value": f"{PASSWORD}-{name}", "repositories": [name]})
+
+
 def wait_for_runs(cluster: Cluster, repository: str, count: int) -> None:
     """Wait until a repository has exactly `count` runs, which have all succeeded."""
     route = f"/api/v1/runs?repository={repository}"
@@ -625,21 +666,35 @@ def main(pistage: str, name: str) -> None:
         directory = Path(scratch)
         cluster = Cluster([pistage], directory)
         cluster.make_key()
+        cluster.archive.mkdir()
         try:
             cluster.start()
             cluster.start_agent()
             do_some_of_everything(cluster)
             cluster.kill()
             cluster.start()
+            until(lambda: is_archived(cluster), timeout_s=600)
             (directory / "answers.json").write_text(json.dumps(answers(cluster), indent=1, sort_keys=True))
+            cluster.command("cluster", "backup", "backup")
         finally:
             cluster.close()
-        write_archive(f"data-{name}.tar.gz", directory, "master")
+        for file in directory.glob("master/state/*/state.db-[ws][ah][lm]"):
+            file.unlink()
+        write_archive(f"data-{name}.tar.gz", directory, "master", "backup", "archive")
 
 
-def write_archive(name: str, directory: Path, *masters: str) -> None:
+def is_archived(cluster: Cluster) -> bool:
+    """Return whether the archive has the logs of all finished runs."""
+    with tempfile.TemporaryDirectory() as copy:  # the master locks its database
+        for file in cluster.directory.glob("master/state/*/state.db*"):
+            shutil.copy(file, copy)
+        with closing(sqlite3.connect(f"{copy}/state.db")) as db:
+            return not db.execute(UNARCHIVED).fetchall()
+
+
+def write_archive(name: str, directory: Path, *parts: str) -> None:
     with tarfile.open(Path(__file__).with_name(name), "w:gz") as archive:
-        for part in ("answers.json", *masters, "agent", "forge", "cluster.key"):
+        for part in ("answers.json", *parts, "agent", "forge", "cluster.key"):
             if (directory / part).exists():
                 archive.add(directory / part, part, filter=lambda one: None if one.name.endswith(".sample") else one)
 

@@ -1,7 +1,4 @@
-"""Tests that tasks keep their stored requirements and reuse keys, and that new plan fields declare what they need.
-
-The record `c0bf5507a` is of the last commit that listed requirements by hand. It has the fields of 0.7.0.
-"""
+"""Tests that tasks keep their stored requirements and reuse keys, and that new plan fields declare what they need."""
 
 import json
 from pathlib import Path

@@ -123,7 +123,7 @@ async def test_upgrade_with_values_of_an_old_chart_omits_only_the_health_probes(
 
 
 @pytest.mark.parametrize("values", [{"existingSecret": "own"}, EXTRAS])
-@pytest.mark.parametrize("commit", ["3940e607", "f64ba60a9", "6541a423f"])
+@pytest.mark.parametrize("commit", ["3940e607", "f64ba60a9", "6541a423f", "65ab26be3"])
 async def test_values_of_recent_releases_render_the_same_objects(
     kubernetes: Cluster, tmp_path: Path, values: dict[str, Any], commit: str
 ) -> None:

@@ -10,7 +10,7 @@ import yaml
 
 from pistage.core.definition.keys.levels import GROUP, STEP
 from tests.support import nightly
-from tests.support.e2e.upgrade.releases import LAST_RELEASE, RELEASE_0_4, RELEASE_0_5
+from tests.support.e2e.upgrade.releases import LAST_RELEASE, RELEASE_0_4, RELEASE_0_5, RELEASE_0_6
 from tests.support.git.server import WorkingTree
 from tests.support.program import PISTAGE
 from tests.support.releases.corrections import CORRECTIONS
@@ -20,7 +20,7 @@ from tests.support.releases.results import DevServer
 pytestmark = [pytest.mark.engine, pytest.mark.package_index]
 
 #: By day, the oldest and the newest release stand for those between them.
-RELEASES = (RELEASE_0_4, *nightly.only(RELEASE_0_5), LAST_RELEASE)
+RELEASES = (RELEASE_0_4, *nightly.only(RELEASE_0_5, RELEASE_0_6), LAST_RELEASE)
 EXAMPLES = ("artifacts.yaml", "demo.yaml", "etl.yaml", "hello.yaml", "matrix.yaml", "pipeline.json", "scripts.yaml")
 #: These clone from GitHub, or need a real PostgreSQL.
 OTHER_EXAMPLES = ("build-and-test.yaml", "changed.yaml", "services.yaml")

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.e2e.processes import until
 from tests.support.e2e.upgrade.deployments import pipeline
-from tests.support.e2e.upgrade.releases import LAST_RELEASE, RELEASE_0_5
+from tests.support.e2e.upgrade.releases import RELEASE_0_5, RELEASE_0_6
 from tests.support.e2e.upgrade.team import REPOSITORY, an_upgraded_team
 from tests.support.executable import directory_for_programs
 
@@ -71,7 +71,7 @@ def with_slow_build(environment: str) -> str:
 @pytest.mark.nightly("tests/unit/core/machine/test_incidents.py")
 async def test_an_upgrade_keeps_a_rollback_a_waiting_fix_and_a_backfill(tmp_path: Path) -> None:
     with directory_for_programs() as programs:
-        async with an_upgraded_team(tmp_path, LAST_RELEASE.install(programs)) as team:
+        async with an_upgraded_team(tmp_path, RELEASE_0_6.install(programs)) as team:
             await team.add_repository(REPOSITORY, {"README.md": "Prices\n"})
             await team.ends(await team.push(pipeline("production"), "good"))
             await team.ends(bad := await team.push(pipeline("production"), "bad"))

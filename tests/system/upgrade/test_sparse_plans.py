@@ -1,4 +1,4 @@
-"""Masters and agents of the last release work with the plans and assignments of an upgraded leader."""
+"""Masters and agents of 0.6.0 work with the plans and assignments of an upgraded leader."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.core.definition.job_directories import DOTTED_JOBS
 from tests.support.core.definition.large_pipelines import large_pipeline
-from tests.support.e2e.upgrade.releases import LAST_RELEASE
+from tests.support.e2e.upgrade.releases import RELEASE_0_6
 from tests.support.e2e.upgrade.team import EARLY_AGENT, MAIN_AGENT, an_upgraded_team
 from tests.support.executable import directory_for_programs
 
@@ -15,7 +15,7 @@ from tests.support.executable import directory_for_programs
 @pytest.mark.nightly("tests/unit/core/test_sparse.py")
 async def test_a_pipeline_that_the_release_refuses_survives_an_upgrade_and_a_restore(tmp_path: Path) -> None:
     with directory_for_programs() as programs:
-        async with an_upgraded_team(tmp_path, LAST_RELEASE.install(programs)) as team:
+        async with an_upgraded_team(tmp_path, RELEASE_0_6.install(programs)) as team:
 
             async def failed_dotted_jobs() -> list[str]:
                 run_id = (await team.root.submit_run({"definition": DOTTED_JOBS}))["id"]

@@ -286,7 +286,10 @@ async def test_restore_cancels_runs_whose_volumes_may_be_gone(
 
 
 @pytest.mark.parametrize("stored", sorted(RELEASED.glob("data-*.tar.gz")), ids=lambda path: path.name)
-async def test_data_of_each_release_can_be_restored(tmp_path: Path, stored: Path) -> None:
+async def test_data_of_each_release_can_be_restored(
+    tmp_path: Path, stored: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)  # a record's archive is in the working directory
     await asyncio.to_thread(subprocess.run, ["tar", "-xzf", stored, "--no-same-owner"], cwd=tmp_path, check=True)
     [state] = tmp_path.glob("*/state/*/state.db")
     for part in ("logs", "files"):

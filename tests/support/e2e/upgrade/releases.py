@@ -26,7 +26,9 @@ class Release(NamedTuple):
         return directory / ".venv/bin/pistage"
 
 
-LAST_RELEASE = Release("6541a423f", "0.6.0")
+LAST_RELEASE = Release("65ab26be3", "0.7.0")
+#: The last release with command version 7. Its plans have every default value.
+RELEASE_0_6 = Release("6541a423f", "0.6.0")
 #: The last release with command version 6. It neither pauses environments nor stores images on the masters.
 RELEASE_0_5 = Release("f64ba60a9", "0.5.0")
 #: The last release with command version 5. Its masters and agents hold back the features of 0.5.0.
@@ -37,5 +39,6 @@ RELEASES = (
     Release("a0cac2ee", "0.3.0"),
     RELEASE_0_4,
     RELEASE_0_5,
+    RELEASE_0_6,
     LAST_RELEASE,
 )

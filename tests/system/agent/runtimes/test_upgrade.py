@@ -11,7 +11,7 @@ from tests.support.agent.agent_process import agent_process
 from tests.support.agent.fake_master import FakeMaster, info_of, script, task
 from tests.support.agent.fixtures import nothing_left
 from tests.support.agent.runtimes.oci import leaving_nothing, oci_settings
-from tests.support.e2e.upgrade.releases import LAST_RELEASE
+from tests.support.e2e.upgrade.releases import RELEASE_0_6
 from tests.support.kubernetes.agents import all_deleted, settings_in
 from tests.support.kubernetes.cluster import Namespace
 
@@ -22,7 +22,7 @@ WORK = "mkdir -p out; echo once >>out/ran; seq 50000; until [ -e /tmp/go ]; do s
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return LAST_RELEASE.install(tmp_path_factory.mktemp("release"))
+    return RELEASE_0_6.install(tmp_path_factory.mktemp("release"))
 
 
 @pytest.mark.engine
@@ -53,10 +53,10 @@ async def upgrade(master: FakeMaster, release: Path, directory: Path, settings: 
         agent.start([str(release)])
         assigns = [await master.assign(task(*steps, artifacts=artifacts, shares_workspace=True)) for steps in bodies]
         await master.until(lambda: all(master.stdout(one.attempt_id).endswith(b"\n50000\n") for one in assigns))
-        assert info_of(master).version == LAST_RELEASE.version
+        assert info_of(master).version == RELEASE_0_6.version
         agent.kill()
         agent.start()
-        await master.until(lambda: info_of(master).version != LAST_RELEASE.version)
+        await master.until(lambda: info_of(master).version != RELEASE_0_6.version)
         let_continue(work)
         for assign in assigns:
             result = (await master.finished(assign)).result

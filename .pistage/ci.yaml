@@ -7,7 +7,7 @@ x-install: &install
   name: install
   # What is downloaded, since a virtual environment works only at the path where it was made.
   env: {PIP_CACHE_DIR: .venv-cache/pip, UV_CACHE_DIR: .venv-cache/uv}
-  cache: {paths: [.venv-cache], key: packages, files: [pyproject.toml, requirements-dev.txt]}
+  cache: {paths: [.venv-cache], key: packages, files: [pyproject.toml, requirements-dev.txt], fallback: true}
   run: scripts/venv dev
 tasks:
   lint:
@@ -15,7 +15,7 @@ tasks:
     steps:
       - *install
       - name: lint
-        cache: {paths: [.mypy_cache, .ruff_cache], key: lint, files: [requirements-dev.txt]}
+        cache: {paths: [.mypy_cache, .ruff_cache], key: lint, files: [requirements-dev.txt], fallback: true}
         # A task with `reuse` has no .git, and scripts/lint has Git list the files that are not ignored.
         run: git init -q && scripts/test lint
   rootless:

@@ -28,7 +28,7 @@ run: |
     set -- "$@" "$word"
   done
   tar -czf "$own/archive" "$@"
-  if ! tar -tzf "$own/archive" | grep -qv '/$'; then
+  if ! tar -tzf "$own/archive" | grep -v '/$' >/dev/null; then
     printf 'there is no file to pack in %s\n' "$*" >&2
     exit 1
   fi

@@ -19,6 +19,7 @@ VERSIONS = {
     "commands-3940e607": 5,
     "commands-f64ba60a9": 6,
     "commands-6541a423f": 7,
+    "commands-65ab26be3": 8,
 }
 #: The fields that each version added to commands of earlier versions. Code that proposes such a command must leave them
 #: empty for older masters, or `versions.version_of` must make the command wait until every master is upgraded.
@@ -26,6 +27,8 @@ ADDED: dict[int, set[str]] = {
     7: {"git.simulated", "cache.is_exact_only", "cache.saving_step", "reports.is_strict", "split.names_relative"}
 }
 ADDED[9] = set()
+ADDED[9] |= {"children[step].has_pipefail", "tasks.gates", "reports.decides", "files.is_required"}
+ADDED[9] |= {"artifacts.needs_each_path", "cache.is_exact_by_default", "cache.keeps_inputs"}
 ADDED[8] = {"wait.date", "runs.reruns", "retry_run.warnings"}
 ADDED[8] |= {"put_secret.create_key", "events[finished].problem", "verdicts.refusal_problem"}
 ADDED[7] |= {"tasks.variants", "legs.variant"}

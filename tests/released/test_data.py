@@ -183,3 +183,31 @@ def test_recorded_pause_holds_a_deployment_until_it_is_resumed(cluster: Cluster)
     cluster.json("POST", f"{PRODUCTION_ROUTE}/resume", {})
     wait_for_runs(cluster, BILLING, 6)
     assert b"shipped 3\n" in cluster.get(f"{route}/logs", Accept="application/octet-stream")
+
+
+def test_unchanged_deployment_stays_one_release_and_an_old_one_can_be_restored(cluster: Cluster) -> None:
+    """The deployment has a pipe, so its new plans differ from the recorded ones."""
+    if (forge := cluster.forge) is None or not cluster.archive.exists():
+        return  # a release before 0.7.0
+
+    def releases() -> list[int]:
+        return [one["release"] for one in cluster.json("GET", PRODUCTION_ROUTE)["history"] if one["begun_at"]]
+
+    cluster.start_agent()
+    forge.push({"version": "2\n"}, path=BILLING)
+    wait_for_runs(cluster, BILLING, 7)
+    assert releases() == [2, 3, 1, 2, 1]
+    first = cluster.json("GET", f"/api/v1/runs?repository={BILLING}")["items"][-1]
+    rollback = cluster.json("POST", f"{PRODUCTION_ROUTE}/rollback", {"to": first["id"]})
+    cluster.reaches(rollback, "succeeded")
+    assert b"shipped 1\n" in cluster.get(f"/api/v1/runs/{rollback['id']}/logs", Accept="application/octet-stream")
+
+
+def test_retry_keeps_the_rules_of_its_release_and_a_new_run_gets_the_current_ones(cluster: Cluster) -> None:
+    recorded = cluster.json("GET", "/api/v1/runs?name=hides+failures")["items"]
+    if not recorded:
+        return  # a release before 0.7.0
+    cluster.start_agent()
+    cluster.reaches(cluster.json("POST", f"/api/v1/runs/{recorded[0]['id']}/retry", {}), "succeeded")
+    cluster.reaches(cluster.json("POST", "/api/v1/schedules/tolerated/run"), "succeeded")
+    cluster.reaches(cluster.run("hides failures"), "failed")

@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from typing import Final
 
+from pistage.agent.attempt.cache_inputs import CacheInputs
 from pistage.agent.attempt.foreign_mounts import StepMounts
 from pistage.agent.attempt.warnings import abbreviate_names
 from pistage.agent.files.chunking import block_lengths
@@ -39,6 +40,7 @@ HOME_PREFIX: Final = "~/"
 WORKSPACE_PATH: Final = WORKSPACE[1:]
 WHOLE_WORKSPACE: Final = Selection([WORKSPACE_PATH])
 _PATHS_DIGEST_CHARS: Final = 16
+_NO_INPUTS: Final = CacheInputs()
 
 
 class OtherPathsError(Exception):
@@ -51,12 +53,15 @@ class CachedFiles(LinkedTree):
     If a cached path leads through a symbolic link, the base class follows that link.
     """
 
-    def __init__(self, step: Step, tree: FileTree, home: str, mounts: StepMounts) -> None:
+    def __init__(
+        self, step: Step, tree: FileTree, home: str, mounts: StepMounts, inputs: CacheInputs = _NO_INPUTS
+    ) -> None:
         super().__init__(tree)
         assert step.cache is not None, "the step must have a cache"
         self._workdir = step.workdir
         self._home = home.strip("/")
         self._mounts = mounts
+        self.inputs = inputs
 
         paths = step.cache.paths
         omitted_mounts = mounts.left_out(Selection(map(self._absolute, paths)).starts)
@@ -73,7 +78,9 @@ class CachedFiles(LinkedTree):
         self.restored_fingerprint = ""
 
     @classmethod
-    async def of_step(cls, assign: Assign, step: Step, tree: FileTree, home: str) -> CachedFiles:
+    async def of_step(
+        cls, assign: Assign, step: Step, tree: FileTree, home: str, inputs: CacheInputs = _NO_INPUTS
+    ) -> CachedFiles:
         """Create the object that reads and writes the files that `step` caches, within the file system `tree`.
 
         `home` is the value of the step's HOME variable, which is used to expand `~` in cache paths. If it is empty, the
@@ -83,13 +90,16 @@ class CachedFiles(LinkedTree):
         mounts = StepMounts(assign, step)
         await mounts.resolve(tree)
         if home:
-            return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)), mounts)
+            return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)), mounts, inputs)
         needs_home = any(path.startswith(HOME_PREFIX) for path in (*step.cache.paths, *step.cache.files))
-        return cls(step, tree, await tree.home() if needs_home else "", mounts)  # asking a container takes a process
+        home = await tree.home() if needs_home else ""  # asking a container takes a process
+        return cls(step, tree, home, mounts, inputs)
 
     async def list_entries(self) -> Sequence[BundleEntry]:
         """List the files, directories and links that currently exist under the paths that the step caches."""
         entries = (await self.find(self.selection)).entries
+        if self.inputs.paths:
+            entries = [entry for entry in entries if entry.path not in self.inputs.paths]
         if not self._targets:  # no symbolic link was followed, so `selection` has already left out the mounts
             return entries
         omitted = self._omitted_mounts()
@@ -131,7 +141,7 @@ class CachedFiles(LinkedTree):
             return ""
         found = await self.find(Selection(map(self._absolute, patterns)))
         files = [entry for entry in found.entries if entry.kind is FileKind.FILE]
-        if cache.is_exact_only and not files:  # the hash would never change, so every hit would count as exact
+        if cache.needs_exact_hit and not files:  # the hash would never change, so every hit would count as exact
             raise ExecutionError(FailureClass.FAILURE, f"cache.files matches no file: {abbreviate_names(patterns)}")
         names = [[_bytes(self.path_in_bundle(file.path)), file.size] for file in files]
         digest = hashlib.sha256(pack_value(names))
@@ -146,8 +156,11 @@ class CachedFiles(LinkedTree):
         identity = sorted({posixpath.normpath(path) for path in paths})
         identity += [f"!{pattern}" for pattern in omitted_mounts]
         # An exact-only cache must not match an ordinary one, which may contain leftovers of a partial hit.
-        if cache.is_exact_only:
+        if cache.needs_exact_hit:
             identity.append("\0exact")
+        # Any other cache in the workspace may contain the files of a checkout.
+        if cache.keeps_inputs and self.is_any_in_workspace:
+            identity.append("\0without inputs")
         return hashlib.sha256(pack_value([_bytes(path) for path in identity])).hexdigest()[:_PATHS_DIGEST_CHARS]
 
     def _absolute(self, path: str) -> str:

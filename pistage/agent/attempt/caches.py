@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
+from pistage.agent.attempt.cache_inputs import CacheInputs
 from pistage.agent.attempt.cached_files import (
     HOME_PREFIX,
     WHOLE_WORKSPACE,
@@ -109,7 +110,7 @@ class StepCaches:
         lookup = _Lookup(files_hash=files_hash)  # a miss, until the cache is restored
         try:
             found = await self._find(step.cache, files_hash, cached)
-            if found is not None and (found.is_exact or not step.cache.is_exact_only):
+            if found is not None and (found.is_exact or not step.cache.needs_exact_hit):
                 bundle = await self._restore(step, found.bundle, cached)
                 if cached.is_all_in_workspace:
                     self._mounted.note_cache(step.cache.key, bundle)  # so that it is mounted the next time
@@ -157,7 +158,8 @@ class StepCaches:
             self._warnings.add(f"the cache {step.cache.key} was not stored: {error.reason}")
 
     async def _cached_files(self, step: Step, home: str) -> CachedFiles:
-        return await CachedFiles.of_step(self._entry.assign, step, await self._executor.files_of(step), home)
+        files = await self._executor.files_of(step)
+        return await CachedFiles.of_step(self._entry.assign, step, files, home, CacheInputs.of_attempt(self._entry))
 
     def _warn_not_restored(self, cache: Cache, error: ExecutionError) -> None:
         self._warnings.add(f"the cache {cache.key} was not restored: {error.reason}")
@@ -182,14 +184,24 @@ class StepCaches:
 
         Unless this attempt has saved the cache, its files become older than the attempt.
         """
+        only = await self._paths_beside_inputs(bundle, cached)
+        put = partial(self._transfers.put, bundle, cached, placed=cached.path_in_step, is_kept=True, only=only)
         if any(saved.bundle == bundle for saved in self._stored_by_attempt()):
-            return await self._transfers.put(bundle, cached, placed=cached.path_in_step, is_kept=True)
+            return await put()
         # Restored files are dated before the second in which the attempt was accepted. That makes them older than the
         # checkout and the artifacts, which arrive later.
         accepted_s = next(event.at for event in self._entry.events if isinstance(event, Accepted)) // 1000
-        if (mounted := await self._mount(step, bundle, cached, accepted_s)) is not None:
+        if only is None and (mounted := await self._mount(step, bundle, cached, accepted_s)) is not None:
             return mounted
-        return await self._transfers.put(bundle, cached, placed=cached.path_in_step, is_kept=True, before_s=accepted_s)
+        return await put(before_s=accepted_s)
+
+    async def _paths_beside_inputs(self, bundle: str, cached: CachedFiles) -> set[str] | None:
+        """Return the paths of a cache that replace none of the task's inputs, or None if that is true of all."""
+        if not cached.inputs.paths:
+            return None
+        _root, entries = await self._transfers.read_placed(bundle, placed=cached.path_in_step, is_kept=True)
+        paths = await run_in_thread(set, (one.path for one in entries if not cached.inputs.would_be_replaced_by(one)))
+        return paths if len(paths) < len(entries) else None
 
     async def _mount(self, step: Step, bundle: str, cached: CachedFiles, accepted_s: int) -> StoredBundle | None:
         """Try to mount a cache, with the same effect on `cached` as writing it. Return None if it must be copied.

@@ -5,8 +5,10 @@ from __future__ import annotations
 import shlex
 from typing import Final
 
+from pistage.agent.attempt import pipefail
 from pistage.agent.shell_programs import load_shell_program
 from pistage.core.plans.plan import Compat, Step
+from pistage.core.plans.shells import shell_command_of
 
 # The inner shell receives signals too. The wrapper outlives it, so that the inner shell's traps can finish.
 _BEGIN: Final = """\
@@ -17,6 +19,7 @@ trap : INT TERM
 # The wrapper itself is read from a file in memory, which is open as descriptor 9. If that file is reachable through
 # /proc, this makes "script" a link to it, so that writing the step's script there does not touch the disk.
 _IN_MEMORY: Final = '[ ! /proc/$$/fd/9 -ef /proc/self/fd/9 ] || ln -s /proc/$$/fd/9 "$pistage_files/script"\n'
+_FILE: Final = '"$pistage_files/script"'
 _BEFORE_GITHUB: Final = load_shell_program("attempt/github_before.sh")
 _AFTER_GITHUB: Final = load_shell_program("attempt/github_after.sh")
 _BEFORE: Final = {Compat.GITHUB: _BEFORE_GITHUB, Compat.GITLAB: 'export CI_PROJECT_DIR="$pistage_workspace"\n'}
@@ -39,17 +42,25 @@ def script_of(step: Step, *, is_in_memory: bool = False) -> str | None:
         return step.script
     script = _BEGIN + (_IN_MEMORY if is_in_memory else "")
     script += f"printf '%s\\n' {shlex.quote(step.script)} >\"$pistage_files/script\"\n"
-    shell = shlex.join(step.shell)
     if step.compat is not None:
         script += _workspace_assignment(step.workdir)
         script += _BEFORE[step.compat]
-        if not shell:
-            shell = f"$(command -v bash >/dev/null && echo bash {_OPTIONS_OF_BASH[step.compat]} || echo sh -e)"
     # `9<&-` closes the wrapper's descriptor 9 for the inner shell.
-    script += f'pistage_code=0\n(exec {shell} "$pistage_files/script" 9<&-) || pistage_code=$?\n'
+    script += f"pistage_code=0\n(exec 9<&-; {_start_of_shell(step)}) || pistage_code=$?\n"
     if step.compat is Compat.GITHUB:
         script += _AFTER_GITHUB
     return f'{script}exit "$pistage_code"\n'
+
+
+def _start_of_shell(step: Step) -> str:
+    """Return the code that replaces the current process with the step's shell, which runs the script's file."""
+    shell = step.shell or ("sh", "-e")
+    start = f"exec {shlex.join(shell)} {_FILE}"
+    if step.has_pipefail:
+        start = pipefail.start_of(shell_command_of(shell), step.script or "", _FILE)
+    if step.shell or step.compat is None:
+        return start
+    return f"if command -v bash >/dev/null; then exec bash {_OPTIONS_OF_BASH[step.compat]} {_FILE}; fi; {start}"
 
 
 def _workspace_assignment(workdir: str) -> str:

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import posixpath
 import re
+import signal
 from pathlib import PurePosixPath
 
 from pistage.core.bounded_cache import compile_regex
 from pistage.core.model import Result
 from pistage.core.paths.filters import expression_of_list
 from pistage.core.plans.env_vars import variable_of
+from pistage.core.plans.pipes import pipes_of
 from pistage.core.plans.plan import Context, Step, Task
 from pistage.core.plans.tools import package_of, tools_line
 from pistage.core.reuse.obstacles import PARAMETER_VARIABLE, RUN_VARIABLE
@@ -66,6 +68,16 @@ _USER_DIRECTORIES = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users
 def of_full_disk(last_words: str) -> str:
     """Return a hint if the end of the log reports a full disk, otherwise ""."""
     return "there is no space left on a disk" if NO_SPACE.search(last_words) else ""
+
+
+def of_broken_pipe(step: Step, exit_code: int) -> str:
+    """Return a hint if a step with a pipe has the exit code of SIGPIPE, otherwise ""."""
+    if exit_code != 128 + signal.SIGPIPE or not pipes_of(step.script or "").has_pipe:
+        return ""
+    return (
+        "a command such as `head` or `grep -q` stopped reading a pipe early, which ends the command before it:"
+        " let it read everything, as `sed -n 1,10p` and `grep PATTERN >/dev/null` do"
+    )
 
 
 def is_disk_full(result: Result) -> bool:

@@ -16,7 +16,6 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from pathlib import PurePosixPath
 from typing import Final
 
 from pistage.agent.attempt.mounted_trees import MountedTrees, artifact_bundles
@@ -60,7 +59,6 @@ class ReceivedFiles:
 
     async def restore(self, *, is_on_host: bool, mounted: MountedTrees | None) -> None:
         """Restore all files, in the order of the assignment. Raises ExecutionError on failure."""
-        self._warn_of_missing_artifacts()
         if not self._assign.files:
             return
         await self._transfers.prefetch(artifact_bundles(self._assign.files))
@@ -88,18 +86,6 @@ class ReceivedFiles:
         for reason, paths in skipped_links.items():
             names = abbreviate_names([display_path(path) for path in paths])
             self._warnings.add(f"links that {reason} were not restored: {names}")
-
-    def _warn_of_missing_artifacts(self) -> None:
-        restored_directories = {posixpath.normpath(files.directory) for files in self._assign.files if files.directory}
-        sources = {files.source for files in self._assign.files}
-        for wanted in self._assign.task.files:
-            directory = posixpath.normpath(wanted.directory)
-            # Warn unless an artifact is restored into this directory, or into a matrix job's subdirectory of it.
-            has_directory = any(PurePosixPath(one).is_relative_to(directory) for one in restored_directories)
-            if not has_directory and f"{wanted.task}.{wanted.artifact}" not in sources:
-                where = f"there is no directory {wanted.directory}" if wanted.directory else "files are missing"
-                whose = " for this job" if self._assign.matrix and not wanted.directory else ""
-                self._warnings.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}{whose}")
 
     async def _choose_attributes(self) -> _FileAttributes:
         """Choose the artifacts' modification times and permissions.

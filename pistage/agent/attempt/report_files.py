@@ -1,6 +1,7 @@
 """Summarizes the test (JUnit) and coverage reports that an attempt's steps have written, and checks them.
 
-Reports can have two kinds of problems. Both are warnings, unless the task sets `reports.strict`:
+Reports can have two kinds of problems. They fail the task if they concern its tests, and are warnings if the task has
+`strict: false` or its steps explain them:
 
 - A "note" is a message about reading the reports, for example that one is missing or malformed.
 - A "contradiction" is evidence against a successful exit code: failed tests, test files without results, or reports
@@ -26,7 +27,7 @@ from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import FileTree, display_path
 from pistage.agent.runtimes.common.linked_paths import LinkedTree
-from pistage.core.attempt_events import StepStarted
+from pistage.core.attempt_events import StepFinished, StepStarted
 from pistage.core.model import Result, State
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.artifacts_and_caches import ReportPaths
@@ -37,7 +38,8 @@ from pistage.core.reports.contradictions import Contradiction, ContradictionCode
 from pistage.core.splitting.timings import ShareTimings
 from pistage.wire.bundles import FileKind
 
-_NEEDS_RESULTS: Final = "remove `strict` if the task may run no tests"
+_NEEDS_RESULTS: Final = "write `strict: false` in `reports` if the task may run no tests"
+_TOLERATES_FAILURES: Final = "write `strict: false` in `reports` to tolerate failed tests"
 _WITHIN_S: Final = 60.0  # time limit for reading all reports, which delays the attempt's result
 
 
@@ -58,14 +60,13 @@ class ReportFiles:
         self.of_share: ShareReport | None = None  # the durations of the share's files; set by `summary`
         self.contradictions: dict[str, Contradiction] = {}  # set by `summary` after a success
         self._paths_from_cache: set[str] = set()
-        self._incomplete_reasons: list[str] = []  # why the test reports are incomplete, and a hint
+        self._objections: list[str] = []  # why the reports fail the task
 
     def checked(self, result: Result) -> Result:
-        """Return `result`, or a failure if `strict` reports do not support its success. Call this after `summary`."""
-        objections = [*_texts_of(self.contradictions), *self._incomplete_reasons]
-        is_strict = self._declared and self._declared.is_strict
-        if is_strict and objections and result.state is State.SUCCEEDED:
-            return results.failed(FailureClass.FAILURE, f"reports.strict: {'; '.join(objections)}")
+        """Return `result`, or a failure if the reports do not support its success. Call this after `summary`."""
+        if self._declared and self._objections and result.state is State.SUCCEEDED:
+            key = "reports.strict" if self._declared.is_strict else "reports"
+            return results.failed(FailureClass.FAILURE, f"{key}: {'; '.join(self._objections)}")
         return result
 
     async def summary(self, result: Result, masks: Masks | None = None) -> str:
@@ -90,7 +91,7 @@ class ReportFiles:
         coverage = CoverageReport()
 
         notes = await self._read_declared(declared, tests, coverage)
-        self._incomplete_reasons = [*notes, _NEEDS_RESULTS] if tests.is_incomplete and notes else []
+        incomplete_reasons = [*notes, _NEEDS_RESULTS] if tests.is_incomplete and notes else []
         await asyncio.to_thread(tests.merge_reruns)  # a test counts once, even if a second report repeats it
         notes += await self._merge_sources(coverage)
 
@@ -100,8 +101,7 @@ class ReportFiles:
         elif cached := evidence.get(ContradictionCode.CACHED_REPORTS):
             # There is no success to contradict, but the user should still learn that these reports were left out.
             notes.append(contradiction_text(ContradictionCode.CACHED_REPORTS, cached))
-        # With `strict`, contradictions are no warnings, because `checked` puts them into the result's reason.
-        tolerated = {} if declared.is_strict else self.contradictions
+        tolerated = self._judge(declared, incomplete_reasons)
         for warning in (*_texts_of(tolerated), *notes):
             self._warnings.add(warning)
 
@@ -114,6 +114,28 @@ class ReportFiles:
         tests.failures = await locate_failures(tests.failures, task, self._executor, self._warnings.add)
         share = timings.share if timings else None
         return await asyncio.to_thread(summary_of, tests, coverage, notes, share, contradictions=tolerated)
+
+    def _judge(self, declared: ReportPaths, incomplete_reasons: Sequence[str]) -> dict[str, Contradiction]:
+        """Decide which problems fail the task, and return the other contradictions.
+
+        By default, a failed step that the task tolerates explains any problem, and a step that a condition has skipped
+        explains missing results.
+        """
+        has_failed_step = any(
+            isinstance(event, StepFinished) and event.result.state is State.FAILED for event in self._entry.events
+        )
+        has_skipped_step = any(step.skip_reason is not None for step in self._entry.assign.task.steps())
+        needs_passes = declared.is_strict or (declared.decides and not has_failed_step)
+        needs_results = declared.is_strict or (needs_passes and not has_skipped_step)
+        fatal = {
+            code: one
+            for code, one in self.contradictions.items()
+            if (needs_passes if code == ContradictionCode.FAILED_TESTS else needs_results)
+        }
+        self._objections = [*_texts_of(fatal), *(incomplete_reasons if needs_results else ())]
+        if ContradictionCode.FAILED_TESTS in fatal and not declared.is_strict:
+            self._objections.append(_TOLERATES_FAILURES)
+        return {code: one for code, one in self.contradictions.items() if code not in fatal}
 
     async def _read_declared(self, declared: ReportPaths, tests: JUnitResults, coverage: CoverageReport) -> list[str]:
         """Read the declared reports into `tests` and `coverage` within the time limit. Return the notes."""

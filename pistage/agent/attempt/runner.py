@@ -20,6 +20,7 @@ from functools import partial
 
 from pistage.agent.attempt import env_vars, hints, results
 from pistage.agent.attempt.builders import WarmBuilders
+from pistage.agent.attempt.cache_inputs import record_cache_inputs
 from pistage.agent.attempt.cancellation import NO_CASES, Stop, StopController, StoppedError
 from pistage.agent.attempt.deadlines import AttemptDeadlines
 from pistage.agent.attempt.holds import AttemptHolds
@@ -525,6 +526,7 @@ class Runner:
                 await self._parts.files.put_at_start(
                     is_on_host=self._runtime.name == "host", mounted=self._parts.mounted_trees
                 )
+            await record_cache_inputs(self._entry, self._executor)
             await self._parts.share.put()  # with `split`: this job's part of the test files
         with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):
             await self._parts.services.start(is_new=is_new)

@@ -6,7 +6,7 @@ own script in the step's environment.
 
 from __future__ import annotations
 
-from pistage.agent.attempt import checkout, env_vars
+from pistage.agent.attempt import checkout, env_vars, pipefail
 from pistage.agent.attempt.builds import PreparedBuild, prepare_build
 from pistage.agent.attempt.caches import cache_variables
 from pistage.agent.attempt.compat import is_wrapped, script_of
@@ -108,9 +108,12 @@ class StepCommands:
         # step has secrets, that file is kept in memory. This requires `reuses_script_file`, which leaves the runtime's
         # own script file open for the wrapper.
         is_in_memory = has_secrets and is_own_command and is_wrapped(step)
+        script = script_of(step, is_in_memory=is_in_memory) if is_own_command else other_script
+        needs_prelude = step.has_pipefail and not (is_own_command and is_wrapped(step))
         return StepCommand(
             key=key,
-            script=script_of(step, is_in_memory=is_in_memory) if is_own_command else other_script,
+            script=script,
+            prelude=pipefail.prelude_of(script or "") if needs_prelude else "",
             reuses_script_file=is_in_memory,
             program=step.program if is_own_command else None,
             entrypoint=step.entrypoint if is_own_command else None,

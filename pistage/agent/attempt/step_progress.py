@@ -88,7 +88,8 @@ class ActiveStep(Mutable):
         """Add to a failure the probable cause that the end of the step's log suggests."""
         if result.failure is not FailureClass.FAILURE or not result.exit_code:
             return result
-        hint = self._probable_cause(task, has_containers=has_containers)
+        pipe_hint = hints.of_broken_pipe(self.step, result.exit_code)
+        hint = pipe_hint or self._probable_cause(task, has_containers=has_containers)
         if not hint or hint in result.reason:
             return result
         return replace(result, reason=f"{result.reason}; {hint}")

@@ -125,6 +125,8 @@ class WorkspaceFiles:
         if result.state is State.SUCCEEDED:
             try:
                 return await self._store_after_success(result)
+            except _MissingPathError as error:  # the artifacts for a failure are stored below
+                result = results.failed(error.failure, f"artifact {error.artifact}: {error.reason}")
             except StoppedError as stopped:
                 assert stopped.stop is not None, "there is no deadline"
                 result = stopped.stop.result()
@@ -149,7 +151,7 @@ class WorkspaceFiles:
                 continue
             try:
                 async with self._stops.scope(cases=cases):
-                    await self._store(artifact, is_last=True)
+                    await self._store(artifact, is_last=True, has_succeeded=outcome is KeepWhen.SUCCESS)
             except ExecutionError as error:
                 if result.state is State.SUCCEEDED:
                     result = results.failed(error.failure, f"artifact {artifact.name}: {error.reason}")
@@ -167,14 +169,19 @@ class WorkspaceFiles:
                 self._warnings.add(f"artifact {artifact.name} was not stored while steps ran: {error.reason}")
 
     async def _store_after_success(self, result: Result) -> Result:
-        """Return `result`, or a failure if an upload fails. Raises StoppedError if the attempt is stopped meanwhile."""
+        """Return `result`, or a failure if an upload fails.
+
+        Raises `_MissingPathError` for an incomplete artifact, and StoppedError if the attempt is stopped meanwhile.
+        """
         due = [artifact for artifact in self._unstored() if artifact.when is not KeepWhen.FAILURE]
         if not due:  # without uploads, a stop that arrives now must not change the result
             return result
         try:
             async with self._stops.scope():
                 for artifact in due:
-                    await self._store(artifact, is_last=True)
+                    await self._store(artifact, is_last=True, has_succeeded=True)
+        except _MissingPathError:
+            raise
         except ExecutionError as error:  # `artifact` is the one whose upload failed
             return results.failed(error.failure, f"artifact {artifact.name}: {error.reason}")
         return result
@@ -232,16 +239,19 @@ class WorkspaceFiles:
             due = [one for one in artifacts if not one.steps]
         return [one for one in due if self._entry.read(_STORED + one.name) is None]
 
-    async def _store(self, artifact: Artifact, *, is_last: bool) -> None:
+    async def _store(self, artifact: Artifact, *, is_last: bool, has_succeeded: bool = False) -> None:
         """Store an artifact's final version or a checkpoint, and report it.
 
-        Raises ExecutionError on failure, or if required files are missing.
+        Raises ExecutionError on failure, or if required files are missing. Unless the steps have succeeded, an
+        artifact may lack some of its paths.
         """
         scan = _ArtifactScan(artifact, LinkedTree(await self._executor.workspace()), self._entry, self._warnings)
 
         async def upload(entries: Sequence[BundleEntry]) -> None:
             has_files = any(entry.kind is not FileKind.DIRECTORY and not entry.is_outer for entry in entries)
             if has_files:
+                if has_succeeded and artifact.needs_each_path and scan.missing_paths:
+                    raise _MissingPathError(artifact.name, scan.missing_paths)
                 if entries != self._stored_entries.get(artifact.name):
                     await self._send(artifact, scan.tree, entries, scan.root)
             elif is_last and not artifact.may_be_missing:
@@ -321,6 +331,14 @@ def artifact_root(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> st
     return posixpath.commonpath(tops)
 
 
+class _MissingPathError(ExecutionError):
+    def __init__(self, artifact: str, paths: Sequence[str]) -> None:
+        names = abbreviate_names([display_path(path) for path in paths])
+        hint = "correct the path, or write 'missing: ignore' in the artifact"
+        super().__init__(FailureClass.FAILURE, f"nothing was found at {names} in the workspace: {hint}")
+        self.artifact = artifact
+
+
 class _ArtifactScan:
     """Lists what to upload of an artifact, and warns of everything that it has to omit."""
 
@@ -330,11 +348,14 @@ class _ArtifactScan:
         self._warnings = warnings
         self.tree = tree
         self.root = ""  # the artifact's root directory, as of the latest `find_entries`
+        self.missing_paths: list[str] = []  # likewise, its paths without a wildcard that match nothing
 
     async def find_entries(self) -> list[BundleEntry]:
         """Return the files, directories and links that match the artifact's paths."""
         found = await self.tree.find(Selection(self._artifact.paths, self._artifact.exclude))
         self.root = artifact_root(self._artifact.paths, found.entries)
+        if self._artifact.needs_each_path:
+            self.missing_paths = self._missing_paths(found.entries)
         entries = await self._without_mounts(found.entries)
         if self._may_have_added_write_permissions():
             entries = [closed(entry) for entry in entries]  # without write permissions for the group and others
@@ -343,6 +364,12 @@ class _ArtifactScan:
             others = abbreviate_names([display_path(path) for path in found.others])
             self._warn_of_omitted(f"special files, such as sockets and pipes: {others}")
         return storable
+
+    def _missing_paths(self, entries: Sequence[BundleEntry]) -> list[str]:
+        """Return the paths without a wildcard that do not exist. One that `exclude` leaves out is not wanted."""
+        exact = {_clean(path) for path in self._artifact.paths if root_of(path) == path} - {""}
+        wanted = Selection(self._artifact.paths, self._artifact.exclude)
+        return sorted(filter(wanted.takes, exact - {entry.path for entry in entries}))
 
     async def _without_mounts(self, entries: Sequence[BundleEntry]) -> Sequence[BundleEntry]:
         """Remove the entries in mounts that the artifact's paths do not name.

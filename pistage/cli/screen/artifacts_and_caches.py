@@ -31,7 +31,7 @@ def lines_of_step(step: Mapping[str, Any]) -> Iterator[str]:
     """Yield lines about a step's cache and plugin settings."""
     if (cache := step.get("cache")) is not None:
         files = f" with the content of {', '.join(cache['files'])}" if cache["files"] else ""
-        fallback = ", without fallback" if cache.get("is_exact_only") else ""
+        fallback = ", without fallback" if cache.get("is_exact_only") or cache.get("is_exact_by_default") else ""
         yield f"cache {', '.join(cache['paths'])} (key {cache['key']}{files}{fallback})"
     if step.get("is_plugin"):
         yield from (f"{name} = {value}" for name, value in step["env"].items() if name.startswith("PLUGIN_"))

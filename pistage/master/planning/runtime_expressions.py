@@ -30,6 +30,7 @@ from pistage.core.plans.plan import Task
 from pistage.errors import PistageError
 from pistage.master.consensus.due_work import DueWork
 from pistage.master.consensus.replica import Replica
+from pistage.master.planning.gates import refusal_at_gates
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import task_queries
 from pistage.master.state.queries.repositories import change_queries
@@ -71,6 +72,7 @@ class DueTask(Frozen, kw_only=False):
     spec: str
     needed: tuple[_Needed, ...]
     outputs_chars: int  # total size of the outputs that it reads; if too large, `needed` is empty
+    skipped: tuple[str, ...] = ()  # for a deployment with gates: the run's tasks that a condition has skipped
 
 
 class RuntimeExpressionResolver:
@@ -167,6 +169,7 @@ async def load_due_task(snapshot: Snapshot, row: Row, read: Sequence[str]) -> Du
         spec=row["spec"],
         needed=tuple(_Needed(*one) for one in needed_rows),
         outputs_chars=outputs_chars,
+        skipped=await task_queries.skipped_by_conditions(snapshot, row["run_id"]) if row["has_gates"] else (),
     )
 
 
@@ -226,8 +229,9 @@ def resolution_of(due: DueTask) -> Resolution:
         task: Task = codec.from_json(Task, due.spec)
         needed = _needed_tasks(due.needed)
         made = resolve_task(task, needed)
-        if task.refusal and made.skip_reason is None:  # the planner found that it cannot run, and nothing skips it
-            return Resolution(run_id=due.run_id, position=due.position, failure=task.refusal)
+        refusal = task.refusal or refusal_at_gates(task, due.skipped)
+        if refusal and made.skip_reason is None:  # it cannot run, and nothing skips it
+            return Resolution(run_id=due.run_id, position=due.position, failure=refusal)
     except (PistageError, ResolutionError) as error:
         return Resolution(run_id=due.run_id, position=due.position, failure=str(error))
     except Exception as bug:  # an exception would stop this leader, and then each of its successors

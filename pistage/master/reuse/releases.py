@@ -20,6 +20,7 @@ from typing import Final
 from pistage.core import codec
 from pistage.core.definition.planner.path_filters import mask_commit
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
+from pistage.core.field_versions import without_rules
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.plans.runtime_expressions import LateKind
@@ -83,7 +84,7 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
     inputs = [
         TaskInputs(
             scope=(case.own.file,),
-            task=replace(job, approval=None),
+            task=without_rules(replace(job, approval=None)),  # an upgrade must not make it another release
             matrix=texts_of(loads(row["matrix"] or "{}")),
             artifacts=await digests.of_artifacts(artifacts),
             dates=mentioned_dates(job, plan.scheduled),

@@ -62,7 +62,8 @@ def documents_of(name: str, tasks: list[ModelTask]) -> dict[str, str]:
             found |= documents_of(task.name, task.callee)
         else:
             outputs = {task.name: {}, "all": {"type": "list"}}
-            own |= {"run": "work", "env": {"SEEN": seen}, "outputs": outputs, "artifacts": {task.name: "file"}}
+            artifacts = {task.name: {"paths": "file", "missing": "ignore"}}  # dependents run after a skip too
+            own |= {"run": "work", "env": {"SEEN": seen}, "outputs": outputs, "artifacts": artifacts}
         written[task.name] = own
     document = {"name": name, "image": "i", "retry": {"limit": 9, "on": ["lost"]}, "with": {"given": "-"}}
     return found | {name: json.dumps(document | {"tasks": written})}

@@ -43,13 +43,14 @@ async def loaded(api: Api, extract: str, regions: str = "[us]") -> tuple[list[st
     return (await ended.file("load:eu/seen/seen")).split(), ended
 
 
+async def lacks_rows(api: Api, extract: str) -> None:
+    ended = await run(api, LOAD.format(extract=extract, regions="[us]"))
+    assert "extract left no artifact rows for this task" in ended.tasks["load:eu"]["reason"]
+
+
 async def test_job_gets_no_file_from_the_only_producer_unless_the_file_lists_it(api: Api) -> None:
     for values in ("'{{ .needs.changed.outputs.regions }}'", "'{{ .regions }}'", "[eu, us], exclude: [{region: eu}]"):
-        seen, ended = await loaded(api, producer(values, OWN))
-        assert (seen, ended.shown["notes"][-1]) == (
-            [],
-            "load:eu: files are missing: extract left no artifact rows for this job",
-        )
+        await lacks_rows(api, producer(values, OWN))
     for values in ("[us]", "['{{ .regions[0] }}']"):
         assert (await loaded(api, producer(values, OWN)))[0] == ["us"]
 
@@ -61,8 +62,9 @@ async def test_job_gets_no_file_from_the_only_item_of_a_call_unless_the_file_lis
     async with api.session.put(f"{api.url}/api/v1/actions/Export", data=text) as answer:
         assert answer.ok, await answer.text()
     call = "matrix: {region: %s}, call: Export, with: {region: '{{ .matrix.region }}'}"
-    lists = ("'{{ .needs.changed.outputs.regions }}'", "'{{ .regions }}'", "[us]", "[us, eu]")
-    assert [(await loaded(api, call % values))[0] for values in lists] == [[], [], ["us"], ["eu"]]
+    for values in ("'{{ .needs.changed.outputs.regions }}'", "'{{ .regions }}'"):
+        await lacks_rows(api, call % values)
+    assert [(await loaded(api, call % values))[0] for values in ("[us]", "[us, eu]")] == [["us"], ["eu"]]
 
 
 async def test_job_gets_only_the_files_of_its_counterpart_or_else_those_that_all_stored(api: Api) -> None:

@@ -158,6 +158,7 @@ class StepCommand(Frozen, not_compared="launch"):
     # A script that starts another shell, such as Bash, can then reuse the file for that shell's code, instead of
     # writing the code to disk.
     reuses_script_file: bool = False
+    prelude: str = ""  # shell code that runs before `script` is loaded, and may start another shell to load it
     launch: LaunchGate = field(default_factory=LaunchGate)
 
 

@@ -49,7 +49,7 @@ def script_file_of(command: StepCommand) -> str:
     # No line break comes before the script, so that the line numbers in the shell's error messages are correct.
     quoted = f"set --; {command.script}{ending}".replace("'", "'\\''")
     closing = "" if command.reuses_script_file else "exec 9<&-; "
-    return f"unset {_VARIABLE}; {closing}set -- '{quoted}'"
+    return f"{command.prelude}unset {_VARIABLE}; {closing}set -- '{quoted}'"
 
 
 def script_variables(command: StepCommand) -> dict[str, str]:

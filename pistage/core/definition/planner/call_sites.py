@@ -83,6 +83,7 @@ class CallSite(Frozen):
     reactions: FailureHooks = _NO_REACTIONS  # the caller's failure hooks, from its `on` key
     entry: PreviousContainer | None = None  # the container of the step before the `dep`
     skip_reason: str | None = None
+    is_filtered: bool = False  # `skip_reason` is not that of a `when`, but of `changed`, `paths` or an empty matrix
     conditions: tuple[RuntimeString, ...] = ()  # runtime conditions of the calling steps and of the action itself
     when: When | None = None  # not an expression like `conditions`, but `success`, `failure` or `always`
     is_file: bool = False  # a file of a repository, not an action
@@ -97,11 +98,14 @@ class CallSite(Frozen):
         """
         return len(self.chain) == self.call.depth  # every link of the chain is a `call`
 
-    def skipped(self, reason: str | None) -> CallSite:
+    def skipped(self, reason: str | None, *, is_filtered: bool = False) -> CallSite:
         """Return a copy in which everything is skipped, if there is a `reason`. An earlier reason wins."""
         if reason is None:
             return self
-        return replace(self, skip_reason=self.skip_reason or reason, scope=replace(self.scope, is_skipped=True))
+        scope = replace(self.scope, is_skipped=True)
+        if self.skip_reason:
+            return replace(self, scope=scope)
+        return replace(self, skip_reason=reason, is_filtered=is_filtered, scope=scope)
 
     @property
     def title(self) -> str | None:

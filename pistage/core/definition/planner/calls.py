@@ -146,7 +146,7 @@ class CallPlanner(Frozen, kw_only=False):
         whole_matrix = self.expander.renderer.entries(written, call.file.scope, call.report, "the matrix")[MATRIX]
         is_placeholder = not combinations
         if is_placeholder and not whole_matrix.is_unknown:
-            call = call.skipped("its matrix has no items")
+            call = replace(call, file=call.file.skipped("its matrix has no items", is_filtered=True))
         is_unknown = whole_matrix.is_unknown or is_placeholder
         tasks: list[Task] = []
         for combination in combinations or [LegValues(values={})]:
@@ -204,7 +204,8 @@ class CallPlanner(Frozen, kw_only=False):
                 is_file=self.expander.library.is_file(pipeline),
                 call=call.inherited,
             )
-            members = self._plan_members(called_file.skipped(call.file.skip_reason or callee_condition.skip_reason))
+            called_file = called_file.skipped(call.file.skip_reason, is_filtered=call.file.is_filtered)
+            members = self._plan_members(called_file.skipped(callee_condition.skip_reason))
         call_checks.check_deployments(call.report, source, members)
 
         direct = _direct_members(call.name, members)

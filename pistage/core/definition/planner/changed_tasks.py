@@ -60,7 +60,7 @@ def plan_task_if_changed(
     if other_reason:
         return plan_task(expander, site.skipped(other_reason), source, needed)
     expander.renderer.skips_unchanged = True  # the planner reports this as `has_unchanged_tasks`
-    task = plan_task(expander, site.skipped(matcher.reason_to_skip(files)), source, needed)
+    task = plan_task(expander, site.skipped(matcher.reason_to_skip(files), is_filtered=True), source, needed)
     # The guard keeps the skip from hiding a failure of the same task in an earlier run.
     return task if task.refusal else matcher.guarded(task, files)
 

@@ -24,16 +24,18 @@ from collections.abc import Mapping
 
 from pistage.core.definition.document.declaration import KeyPlacement
 from pistage.core.definition.document.fields import check_unused_text
-from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.keys.levels import SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings
 from pistage.core.definition.planner import step_keys
 from pistage.core.definition.planner.action_body import body_of
 from pistage.core.definition.planner.call_sites import CallSite, has_own_images
 from pistage.core.definition.planner.dep_warnings import StorageUsers, check_meaning
+from pistage.core.definition.planner.gates import SkippedGates
 from pistage.core.definition.planner.input_validation import validate_action_inputs
 from pistage.core.definition.planner.isolation import ActionUse, Storage
 from pistage.core.definition.planner.nesting import check_nested_group
+from pistage.core.definition.planner.pipes import with_pipefail
 from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, workspace_in_call, workspace_with_files
@@ -135,6 +137,7 @@ class Expander(Mutable, kw_only=False):
     # For each volume and network, the `CallSite.chain` of the first file that declares it.
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
     storage_users: StorageUsers = field(default_factory=StorageUsers)
+    skipped_gates: SkippedGates = field(default_factory=set)
 
     def check_shared_storage(self, use: CallSite) -> None:
         """Warn about volumes and networks that the actions of the file `use` share by accident."""
@@ -190,6 +193,8 @@ class Expander(Mutable, kw_only=False):
             task.has_docker |= own.fields_of(Task).get("has_docker", False)
         self._ask_for_approval(use, group, task)
         self._add_environments(use, group, task)
+        if use.skip_reason is not None and not use.is_filtered:
+            self._note_skipped_gates(group, task)
         return self._expand_steps(use, group, task, own.over(use.far), verdict)
 
     def _move_matrix_to_task(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> tuple[CallSite, TaskSource]:
@@ -239,6 +244,13 @@ class Expander(Mutable, kw_only=False):
                 task.add_environment(environment, *_error_location(use, group), is_retirement=key == "retires")
             else:
                 check_unused_text(report, name, key)
+
+    def _note_skipped_gates(self, group: TaskSource, task: TaskBuilder) -> None:
+        """Record the approval and the deployment of `group`, which a false condition keeps out of the plan."""
+        if approval_field(LintReport().for_document(), group.approve, lambda message: message) is not None:
+            self.skipped_gates.add((task.name, "approval"))
+        if group.deploys is not None:
+            self.skipped_gates.add((task.name, "deployment"))
 
     def _ask_for_approval(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> None:
         """Make the task being built wait for a manual approval if `group`, the task as written in the file, has an
@@ -351,6 +363,7 @@ class Expander(Mutable, kw_only=False):
         """Check a newly built step, bring it into the form that the plan stores, and charge it to the plan's budget."""
         report = use.definition.report
         check_requirements(planned, report, step.node)
+        planned = with_pipefail(planned, step.node, report)
         planned = planned if planned.name else replace(planned, name=default_name(planned))
         # The parameters that all steps share move from the step to its task, so that the plan holds them only once.
         file_parameters = self.renderer.parameters(inherited, report, step.node)
@@ -505,6 +518,7 @@ class Expander(Mutable, kw_only=False):
             reactions=use.reactions.over(hooks),
             entry=self._container_for_action(step, surroundings.previous, report),
             skip_reason=skip_reason,
+            is_filtered=use.is_filtered,
             conditions=conditions,
             when=action_verdict.when,
             is_file=self.library.is_file(name),

@@ -12,6 +12,7 @@ from functools import partial
 
 from pistage.core.definition.planner.call_sites import CallSite
 from pistage.core.definition.planner.expansion import Expander
+from pistage.core.definition.planner.gates import SkippedGates
 from pistage.core.definition.planner.isolation import ActionUse, Storage
 from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.repository.filters import NameFilter
@@ -31,6 +32,7 @@ class JoinedPipelines(Mutable):
     paths: dict[str, NameFilter] = field(default_factory=dict)
     with_changed: set[str] = field(default_factory=set)  # the tasks that have the key `changed`
     with_approve: set[str] = field(default_factory=set)  # the tasks that have the key `approve`
+    skipped_gates: SkippedGates = field(default_factory=set)
     action_uses: list[ActionUse] = field(default_factory=list)
     # For each volume and network, the chain of actions that declared it.
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
@@ -52,6 +54,7 @@ class JoinedPipelines(Mutable):
         self.with_approve.update(map(rename, parts.with_approve))
         if expander:
             self.action_uses += (replace(use, task=rename(use.task)) for use in expander.action_uses)
+            self.skipped_gates.update((rename(name), kind) for name, kind in expander.skipped_gates)
         is_root_pipeline = not site.call.name
         if is_root_pipeline:
             return list(parts.tasks)

@@ -34,6 +34,7 @@ from pistage.core.definition.other_tools.interpolation import check_texts
 from pistage.core.definition.other_tools.layout import with_tasks_key
 from pistage.core.definition.planner.agent_expression_checks import check_agent_expressions, check_agent_labels
 from pistage.core.definition.planner.approvals import check_approvals, check_deployments, check_start
+from pistage.core.definition.planner.file_rules import with_file_rules
 from pistage.core.definition.planner.graph import colocation_groups, upstream_of, with_needs_past_skipped
 from pistage.core.definition.planner.input_validation import check_scheduled
 from pistage.core.definition.planner.isolation import ActionUse
@@ -389,6 +390,7 @@ class PlanningPass:
         tasks = with_needs_past_skipped(self._skip_before_start(parts, start, at, report))
         if self.lint_report.errors or self.dialect is None:
             return None
+        tasks = with_file_rules(tasks)
         gangs = colocation_groups(tasks)  # a "gang" is a group of tasks that must run on the same agent
         check_agent_expressions(tasks, gangs, report, root)
         # The labels of a skipped task must not restrict the choice of agent for the rest of its gang.

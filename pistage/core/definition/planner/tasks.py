@@ -20,6 +20,7 @@ from pistage.core.definition.planner.calls import CallPlanner
 from pistage.core.definition.planner.changed_tasks import matcher_of, plan_task_if_changed
 from pistage.core.definition.planner.dep_warnings import StorageUsers
 from pistage.core.definition.planner.expansion import Expander
+from pistage.core.definition.planner.gates import with_gates
 from pistage.core.definition.planner.graph import Needs, layers_of, needs_of
 from pistage.core.definition.planner.input_validation import (
     reject_env_injection,
@@ -93,7 +94,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     tasks = tuple(sorted(planned, key=lambda task: task.is_template))
     _refuse_repeated_names(definition, tasks)
     needs = {task.name: task.needs for task in tasks}
-    tasks = _blocked_by_todos(tasks, needs)
+    tasks = with_gates(_blocked_by_todos(tasks, needs), graph.skipped_gates)
     if library.is_of_repository:
         check_caches_are_stored(definition, tasks, library.commit)
     _check_effects(definition, tasks, scope, renderer)
@@ -145,7 +146,13 @@ def _plan_file(calls: CallPlanner, site: CallSite) -> list[Task]:
     needs = needs_of(definition.groups, definition.report, definition.invalid_tasks)
     # Each file collects its own volumes, networks and uses of actions. `calls.graph.add` then adds them to the plan.
     expander = replace(
-        calls.expander, volumes={}, networks={}, action_uses=[], declared_in={}, storage_users=StorageUsers()
+        calls.expander,
+        volumes={},
+        networks={},
+        action_uses=[],
+        declared_in={},
+        storage_users=StorageUsers(),
+        skipped_gates=set(),
     )
     site = expander.settled(site)  # reads the file's top-level settings
     sources = {source.name: _completed_source(source, site, library) for source in definition.groups}
@@ -296,7 +303,7 @@ def _with_matrix_of_action(source: TaskSource, library: Library, report: Documen
 def _site_after_paths(site: CallSite, source: TaskSource, changed: ChangedFiles) -> CallSite:
     """Mark `site` as skipped if no changed file matches the task's `paths`, unless those depend on its matrix."""
     paths = None if source.paths is None or has_matrix_values(source.paths.patterns) else source.paths
-    return site.skipped(site.skip_reason or changed.reason_to_skip(paths))
+    return site.skipped(site.skip_reason or changed.reason_to_skip(paths), is_filtered=True)
 
 
 def _blocked_by_todos(tasks: Sequence[Task], needs: Needs) -> tuple[Task, ...]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from typing import Final
 
@@ -51,8 +51,6 @@ from pistage.value import Frozen, replace
 FOREVER: Final = "forever"
 #: Keys whose values may be runtime expressions. `key` is the key of a `cache`.
 _KEYS_WITH_RUNTIME_VALUES: Final = ("paths", "exclude", "files", "key")
-#: A cache path that ends in a directory of installed dependencies, such as `web/node_modules` or `.venv/**`.
-_INSTALLED_TREE: Final = re.compile(r"(?:^|/)(?:\.?venv|\.tox|node_modules|site-packages)[/*]*$")
 _SOURCE_HINT: Final = "write it as TASK.ARTIFACT, for example dist/: build.dist"
 
 
@@ -101,7 +99,7 @@ ARTIFACT: Final = level_of(
     ),
     KeySpec(
         "missing",
-        "Whether the task fails if no file is found.",
+        "Whether no file, or a missing path without a wildcard, fails this task and those that name it in `files`.",
         schemas.choice(MissingFilesPolicy),
         default="fail",
         example="ignore",
@@ -134,7 +132,7 @@ REPORTS: Final = level_of(
         "strict",
         "Whether the task fails if its reports contradict its success, or a test report is missing.",
         schemas.boolean(),
-        default=False,
+        default_text="it fails, unless a step with `may_fail` failed or a skipped step explains the missing report",
         example=True,
     ),
 )
@@ -152,8 +150,8 @@ CACHE: Final = level_of(
         "fallback",
         "Whether to restore the newest cache with the same key if none matches `files`.",
         schemas.boolean(),
-        default=True,
-        example=False,
+        default_text="only a cache that matches is restored",
+        example=True,
     ),
     KeySpec(
         "save",
@@ -295,7 +293,8 @@ class FilesReader(Frozen, kw_only=False):
             key=key or "",
             files=files,
             spans_task=span is CacheSpan.TASK and not saving_step,
-            is_exact_only=not self._has_fallback(cache, paths),
+            is_exact_only=self._forbids_fallback(cache),
+            is_exact_by_default=bool(files) and cache.get("fallback") is None,
             saving_step=saving_step,
         )
 
@@ -311,19 +310,14 @@ class FilesReader(Frozen, kw_only=False):
                 )
                 self.report.error(NOT_IN_THE_DOCUMENT, "unknown-step", message, "give such a step that 'name'")
 
-    def _has_fallback(self, cache: MapNode, paths: Iterable[str]) -> bool:
-        """Read `cache.fallback`. If it is absent, warn about paths for which the default, true, is risky."""
+    def _forbids_fallback(self, cache: MapNode) -> bool:
+        """Return whether a cache has `fallback: false`."""
         node = cache.get("fallback")
-        if node is None:
-            if path := next(filter(_INSTALLED_TREE.search, paths), None):
-                message = f"an older cache of '{shortened(path)}' can bring back a dependency that was removed"
-                hint = "add 'fallback: false' with the lock file in 'files', or 'fallback: true' if the step prunes it"
-                self.report.warn(cache.keys["paths"], "cache-fallback", message, hint)
-            return True
-        has_fallback = boolean_field(self.report, node, "cache.fallback")
-        if not has_fallback and cache.get("files") is None:
+        if node is None or boolean_field(self.report, node, "cache.fallback"):
+            return False
+        if cache.get("files") is None:
             self.report.warn(node, "no-effect", "without 'files', every hit is exact", "name the lock file in 'files'")
-        return has_fallback
+        return True
 
     # --- task keys ---
 
@@ -446,7 +440,10 @@ class FilesReader(Frozen, kw_only=False):
         is_strict = boolean_field(self.report, mapping.get("strict"), "reports.strict")
         if is_strict and mapping.get("junit") is None and mapping.get("coverage") is None:
             self.report.error(mapping, "empty", "reports.strict has no report to check", "add junit: junit.xml")
-        return ReportPaths(junit=junit, coverage=coverage, is_strict=is_strict) if junit or coverage else None
+        if not (junit or coverage):
+            return None
+        decides = bool(junit) and mapping.get("strict") is None
+        return ReportPaths(junit=junit, coverage=coverage, is_strict=is_strict, decides=decides)
 
     def _files(self, node: Node | None, needed: Mapping[str, frozenset[str] | None]) -> tuple[FilesFrom, ...]:
         """Read `files`: a list of artifacts that keep their paths, or a mapping of directories to artifacts."""

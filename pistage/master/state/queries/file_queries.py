@@ -22,6 +22,7 @@ from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, CacheOwner,
 from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
 from pistage.core.machine.runs.uploaded_trees import IS_TREE
 from pistage.core.model import State
+from pistage.core.plans.artifacts_and_caches import FilesFrom
 from pistage.core.plans.git import UPLOADED_TREE
 from pistage.core.plans.job_directories import JobAliases, directory_of_leg
 from pistage.core.plans.plan import Task
@@ -38,11 +39,16 @@ from pistage.wire import StoredFiles
 
 
 class MissingArtifactError(PistageError):
-    """A task cannot start, because an artifact that the task needs as input has been deleted."""
+    """A task cannot start, because an artifact that the task needs as input has been deleted, or was never stored."""
 
-    def __init__(self, task: str, artifact: str) -> None:
-        hint = "pistage retry RUN --failed creates it again"
-        super().__init__(Code.NOT_FOUND, f"the artifact {artifact} of {task} has been removed", hint=hint)
+    def __init__(self, task: str, artifact: str, *, was_stored: bool = True) -> None:
+        if was_stored:
+            message = f"the artifact {artifact} of {task} has been removed"
+            hint = "pistage retry RUN --failed creates it again"
+        else:
+            message = f"{task} left no artifact {artifact} for this task"
+            hint = "give both tasks the same condition, or write 'missing: ignore' in that artifact"
+        super().__init__(Code.NOT_FOUND, message, hint=hint)
 
 
 @reads_details
@@ -66,23 +72,28 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
 
     For a matrix job, `task.name` must be the name of the job, not of the matrix.
 
-    Raise MissingArtifactError if a needed artifact was deleted. An artifact that was never stored is omitted without an
-    error, and the agent reports its absence.
+    Raise MissingArtifactError if a needed artifact was deleted, or if a required one was never stored.
     """
     found: list[StoredFiles] = []
     absent: set[tuple[str, str]] = set()
+    missing: list[FilesFrom] = []
     aliases = JobAliases(task)
     for wanted in task.files:
         sources = await sources_of(snapshot, run_id, wanted.task, wanted.artifact)
         absent |= {(source.task, source.artifact) for source in sources if not source.bundle}
         if wanted.keeps_paths:  # the files of all producing jobs are merged at their original paths
-            found += await merged_files(snapshot, run_id, task.name, sources, f"{wanted.task}.{wanted.artifact}")
+            files = await merged_files(snapshot, run_id, task.name, sources, f"{wanted.task}.{wanted.artifact}")
         else:
-            found += (_in_directory(wanted.directory, source, aliases) for source in sources if source.bundle)
+            files = [_in_directory(wanted.directory, source, aliases) for source in sources if source.bundle]
+        found += files
+        if wanted.is_required and not files:
+            missing.append(wanted)
     if absent:
         deleted = absent & await removed_artifacts(snapshot, run_id)
         if deleted:
             raise MissingArtifactError(*min(deleted))
+    if missing:
+        raise MissingArtifactError(missing[0].task, missing[0].artifact, was_stored=False)
     for artifact in task.artifacts:
         if artifact.is_resumed:
             bundle = await snapshot.value(_LATEST_CHECKPOINT, (run_id, task.name, artifact.name, _RETRIES_SEARCHED_MAX))

@@ -30,6 +30,7 @@ from pistage.core.machine.runs.matrix import MATRIX_NAME, ORIGINAL_TASK, SPEC
 from pistage.core.machine.runs.waits import WAIT
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
+from pistage.core.reasons import Reason, ReasonCode
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 from pistage.master.state.queries.reuse_queries import IS_HELD
@@ -170,8 +171,13 @@ async def running_with_async_steps(snapshot: Snapshot, run_id: str) -> list[tupl
 _UNCHANGED_SINCE: Final = "COALESCE(IIF(json_valid(spec), json_extract(spec, '$.unchanged_since'), NULL), '')"
 _HAS_SPLIT: Final = "IIF(json_valid(spec), json_type(spec, '$.split') IS 'object', 0)"
 _IS_DUE: Final = "late_state = 'due' AND state = 'pending'"
+_DUE_COLUMNS: Final = """
+run_id, position, spec, needs, IIF(json_valid(spec), json_array_length(spec, '$.gates'), 0) AS has_gates"""
+_SKIPPED_DURING_RUN: Final = """
+SELECT name, reason FROM task WHERE run_id = ? AND (is_skip_planned = 2 OR state = 'pending') ORDER BY position
+"""
 _DUE_EXPRESSIONS: Final = f"""
-SELECT run_id, position, spec, needs FROM task INDEXED BY task_due
+SELECT {_DUE_COLUMNS} FROM task INDEXED BY task_due
 WHERE {_IS_DUE} AND {_UNCHANGED_SINCE} = '' AND NOT {_HAS_SPLIT} ORDER BY run_id, position LIMIT ?
 """
 _DUE_SPLITS: Final = f"FROM task INDEXED BY task_split_due WHERE {_IS_DUE} AND {_UNCHANGED_SINCE} = '' AND {_HAS_SPLIT}"
@@ -186,6 +192,15 @@ async def due_to_resolve(snapshot: Snapshot, count: int) -> list[Row]:
     return await snapshot.rows(_DUE_EXPRESSIONS, (count,))
 
 
+async def skipped_by_conditions(snapshot: Snapshot, run_id: str) -> tuple[str, ...]:
+    """Return the tasks that the leader has skipped during a run. Those that a rollback leaves out do not count.
+
+    Pending tasks count too. A partial retry evaluates a skipped task again, while its dependents keep their results.
+    """
+    rows = await snapshot.rows(_SKIPPED_DURING_RUN, (run_id,))
+    return tuple(name for name, reason in rows if Reason.load(reason).code is not ReasonCode.ROLLBACK_ONLY)
+
+
 async def runs_due_to_split(snapshot: Snapshot) -> list[str]:
     """Return the runs with a task that has the key `split`, and whose files the leader must divide among its jobs."""
     return [run_id for (run_id,) in await snapshot.rows(f"SELECT DISTINCT run_id {_DUE_SPLITS} ORDER BY run_id")]
@@ -193,7 +208,7 @@ async def runs_due_to_split(snapshot: Snapshot) -> list[str]:
 
 async def due_to_split(snapshot: Snapshot, run_id: str) -> Row | None:
     """Return the next task of a run whose files the leader must divide."""
-    sql = f"SELECT run_id, position, spec, needs {_DUE_SPLITS} AND run_id = ? ORDER BY position LIMIT 1"
+    sql = f"SELECT {_DUE_COLUMNS} {_DUE_SPLITS} AND run_id = ? ORDER BY position LIMIT 1"
     return await snapshot.row(sql, (run_id,))
 
 

@@ -86,12 +86,12 @@ async def test_artifact_passes_files_to_the_next_task(master: FakeMaster) -> Non
     assert (stored.files, stored.size, stored.keep_ms) == (5, 5, 60_000)
     assert master.files.contents(stored.bundle) == {"bin/app": b"app", "ü ñ/日本": b"1", '\udcff\n"': b"2"}
     text = 'cd in/it; cat now inside/app */日本 ?*\\"; ls -l bin/app | cut -c1-10; echo >>bin/app; echo >new'
-    wanted = (FilesFrom(directory="in/it", task="a", artifact="site"), FilesFrom(directory="x", task="b", artifact="y"))
+    wanted = (FilesFrom(directory="in/it", task="a", artifact="site"),)
     given = (StoredFiles(directory="in/it", bundle=stored.bundle),)
     end = await master.run(task(script(text), files=wanted, shares_workspace=True), files=given)
     assert end.result.state is State.SUCCEEDED, master.stderr(end.attempt_id)
     assert master.stdout(end.attempt_id) == b"appapp12-rwxr-x---\n"
-    assert end.notes == ("a task: there is no directory x: b left no artifact y",)
+    assert end.notes == ()
 
 
 async def test_artifact_of_a_step_has_the_files_of_that_moment(master: FakeMaster) -> None:

@@ -16,6 +16,7 @@ from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, 
 from pistage.core.plans.builds import Build, BuildLogin, BuildValue, Publication
 from pistage.core.plans.calls import Call
 from pistage.core.plans.fingerprints import UnchangedJobs
+from pistage.core.plans.gates import Gate
 from pistage.core.plans.git import Checkout
 from pistage.core.plans.languages import DEFAULTS
 from pistage.core.plans.plan import (
@@ -142,6 +143,7 @@ TASK = Task(
     wait=Wait(runs=("Orders",)),
     approval=Approval(by=("ada",), inputs="{}"),
     deploys="production",
+    gates=(Gate(task="staging"),),
     reuse=Reuse(),
     split=Split(patterns=("p",), share=Share(files=("f",), listing="l", title="t", jobs=1)),
     variants=(Task(name="t", body=SequenceBlock(children=()), contexts=()),),

@@ -33,7 +33,7 @@ EXEMPT = {
         invitation.is_revoked_with_work placement.agents_to_retire placement.fits_other_agent placement.has_unplaced
         placement.movable_attempts placement.unplaced_work reuse.due_runs reuse.due_tasks reuse.owners_in
         reuse.patterns_of reuse.secrets scheduler.changes shell.open_steps shell.reachable_tasks shell.running_attempt
-        task.due_to_resolve task.needed_by task.running_with_async_steps
+        task.due_to_resolve task.needed_by task.skipped_by_conditions task.running_with_async_steps
         attempt.is_unfinished task.due_unchanged task.due_to_split task.runs_due_to_split approval.demands secret.sealed
         scheduler._task_queued placement._is_untied_sql
     """,

@@ -60,8 +60,7 @@ def test_a_value_is_checked_for_each_event() -> None:
     [
         ("split: {files: '*.py', jobs: 2}\n    workdir: api", ["split-workdir"]),
         ("split: {files: '*.py', jobs: 2}\n    workdir: .", []),
-        ("cache: {key: k, paths: [web/node_modules/], files: lock}", ["cache-fallback"]),
-        ("cache: {key: k, paths: [node_modules/.cache], files: lock}", []),
+        ("cache: {key: k, paths: [web/node_modules/], files: lock}", []),
         ("cache: {key: k, paths: [.venv], files: lock, fallback: false}", []),
         ("cache: {key: k, paths: [.venv], fallback: true}", []),
         ("cache: {key: k, paths: [.venv], fallback: false}", ["no-effect"]),

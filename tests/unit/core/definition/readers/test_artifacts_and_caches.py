@@ -52,7 +52,7 @@ def test_an_artifact_is_a_path_a_list_or_a_mapping() -> None:
     plan = plan_of(document())
     assert plan.task_of("build").artifacts == (
         Artifact(name="dist", paths=("dist",)),
-        Artifact(name="test report", paths=("report.html", "logs/**/*.txt")),
+        Artifact(name="test report", paths=("report.html", "logs/**/*.txt"), needs_each_path=True),
     )
     assert from_json(Plan, to_json(Plan, plan)) == plan
     asked = {"paths": "out/", "exclude": ["out/tmp"], "when": "always", "keep": "30d", "every": "10m", "resume": True}
@@ -79,8 +79,8 @@ def test_keep_forever_is_the_longest_retention() -> None:
 def test_files_refers_to_artifacts_of_needed_tasks() -> None:
     task = use_of(files={"in/": "build.dist", ".": "build.test report"})
     assert task.files == (
-        FilesFrom(directory="in", task="build", artifact="dist"),
-        FilesFrom(directory="", task="build", artifact="test report"),
+        FilesFrom(directory="in", task="build", artifact="dist", is_required=True),
+        FilesFrom(directory="", task="build", artifact="test report", is_required=True),
     )
 
 
@@ -94,7 +94,7 @@ def test_containers_of_a_task_with_files_share_their_workspace(keys: dict[str, o
 
 def test_reports_are_paths_grouped_by_kind() -> None:
     task = use_of(reports={"junit": "target/*.xml", "coverage": ["a.lcov", "b.out"]})
-    assert task.reports == ReportPaths(junit=("target/*.xml",), coverage=("a.lcov", "b.out"))
+    assert task.reports == ReportPaths(junit=("target/*.xml",), coverage=("a.lcov", "b.out"), decides=True)
 
 
 def test_single_step_file_can_have_artifacts_reports_and_a_cache() -> None:
@@ -106,7 +106,10 @@ def test_a_cache_may_be_anywhere_in_a_container() -> None:
     asked = "{paths: [/root/.npm/, ~/.m2, node_modules], key: node22, files: package-lock.json}"
     step = only_step(f"name: a\nimage: i\nrun: x\ncache: {asked}\n")
     assert step.cache == Cache(
-        paths=("/root/.npm", "~/.m2", "node_modules"), key="node22", files=("package-lock.json",)
+        paths=("/root/.npm", "~/.m2", "node_modules"),
+        key="node22",
+        files=("package-lock.json",),
+        is_exact_by_default=True,
     )
 
 
@@ -196,9 +199,11 @@ def test_cache_keys_and_paths_may_be_runtime_expressions() -> None:
     left = NeededTask(name="build", state=State.SUCCEEDED, outputs='{"version": "./7/"}')
     (leg,) = resolve_task(use, [left]).legs or ()
     made = with_runtime_values(use, leg.task.values)
-    assert next(iter(made.steps())).cache == Cache(paths=("c-1.20",), key="k1.20", files=("l",))
+    assert next(iter(made.steps())).cache == Cache(
+        paths=("c-1.20",), key="k1.20", files=("l",), is_exact_by_default=True
+    )
     assert made.artifacts == (Artifact(name="a", paths=("p/1.20",), exclude=("7",)),)
-    assert made.reports == ReportPaths(junit=("1.20.xml",))
+    assert made.reports == ReportPaths(junit=("1.20.xml",), decides=True)
 
 
 @pytest.mark.parametrize("version", ["../x", "/etc", ""])
@@ -215,7 +220,7 @@ def test_caller_must_declare_the_artifacts_and_reports_of_an_action() -> None:
     found = [str(one["message"]) for one in refused(use, {"B": action})]
     assert ["produces the artifact 'a'" in found[0], "has 'reports'" in found[1]] == [True, True]
     use = "name: a\nuses: {m: {artifacts: {a: x}, reports: {junit: z}, steps: [{dep: B}]}}\n"
-    assert plan_of(use, {"B": action}).tasks[0].reports == ReportPaths(junit=("z",))
+    assert plan_of(use, {"B": action}).tasks[0].reports == ReportPaths(junit=("z",), decides=True)
     beside = "name: a\nuses: {m: [{dep: B, cache: {paths: x, key: y}}]}\n"
     assert "'cache' has no effect on a step with 'dep'" in message(beside, {"B": "name: B\nimage: i\nrun: x\n"})
 
@@ -230,7 +235,7 @@ def test_pipeline_json_supports_artifacts_and_caches() -> None:
     made_step = next(iter(made.steps()))
     assert (made_step.cache, made.artifacts[0].paths) == (Cache(paths=("~/x",), key="k-1"), ("a-1",))
     assert made_step.env == {"PLUGIN_A_B": "1,2"} and made_step.is_plugin
-    assert plan.tasks[1].files == (FilesFrom(directory="in", task="t", artifact="out"),)
+    assert plan.tasks[1].files == (FilesFrom(directory="in", task="t", artifact="out", is_required=True),)
 
 
 def test_lint_accepts_paths_from_run_parameters() -> None:

@@ -157,6 +157,7 @@ async def test_an_item_gets_the_files_of_the_item_with_equal_values(items) -> No
 
 async def test_a_job_whose_counterpart_left_nothing_gets_no_files_of_another() -> None:
     load = {"needs": "each", "matrix": {"n": ["a", "b"]}, "files": ["each.rows"], "run": "x"}
+    load["when"] = "always"  # any other task would fail without its artifact
     cluster = await listed(caller(LATE, {"load": load}, when=".matrix.n == 'b'"))
     await cluster.run_all()
     assert [len(cluster.started[name].files) for name in ("load:a", "load:b")] == [0, 1]

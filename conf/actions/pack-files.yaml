@@ -21,7 +21,7 @@ run: |
   case $archive in /*) ;; *) archive=./$archive ;; esac
   # It may lie among the files: neither an earlier one nor the one that grows is to be packed.
   [ ! -f "$archive" ] || rm "$archive"
-  set -- {{ .files }}
+  set -- {{ .files | raw }}
   for word do
     shift
     case $word in -*) [ ! -e "./$word" ] || word=./$word ;; esac # a file that a pattern found is no option

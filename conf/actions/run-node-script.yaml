@@ -49,7 +49,7 @@ run: |
     written=./.script-${own##*/}.mjs file=$written
     printf '%s\n' "$script" >"$file"
   fi
-  node "$@" "$file" {{ .arguments }}
+  node "$@" "$file" {{ .arguments | raw }}
 with:
   script: console.log("no script was given")
   file: ''

@@ -39,7 +39,7 @@ run: |
     file=$own/script.py
     printf '%s\n' "$script" >"$file"
   fi
-  python3 -u "$file" {{ .arguments }}
+  python3 -u "$file" {{ .arguments | raw }}
 with:
   script: print("no script was given")
   file: ''

@@ -67,3 +67,6 @@ def reports() -> Schema:
 
 def resources() -> Schema:
     return schemas.mapping(RESOURCES)
+
+
+IGNORED_KEY_CODES = frozenset({"unknown-key", "misplaced-key", "misplaced-event"})

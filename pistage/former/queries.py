@@ -14,9 +14,20 @@ from pistage.master.state.queries.repositories.deployment_queries import key_in
 from pistage.master.state.queries.repositories.environment_queries import target_of
 from pistage.master.state.queries.repositories.rollback_queries import load_parts
 from pistage.master.state.queries.retention_queries import Pipeline
+from pistage.master.state.queries.run_queries import WARNINGS
 
 _BUNDLES_AT_ONCE: Final = 1_000
 _PIPELINES_AT_ONCE: Final = 500
+_RECENT_WARNINGS: Final = f"""
+SELECT repository, git_file, {WARNINGS} FROM run WHERE id IN (
+  SELECT (
+    SELECT MAX(id) FROM run INDEXED BY run_of_branch_or_tag
+    WHERE project = ?1 AND name = pipeline.name
+      AND repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL
+  ) FROM pipeline WHERE project = ?1 ORDER BY 1 DESC LIMIT 200
+)
+ORDER BY repository, git_file
+"""
 _BEFORE_ALL: Final = ("", -1, "", "", "", "", "", "")
 _ARTIFACT_BUNDLES: Final = """
 SELECT bundle, run_id, position, name FROM artifact
@@ -75,3 +86,11 @@ async def previous_success(snapshot: Snapshot, project: str, name: str, scope: s
 
 def _artifact_key(row: Row) -> ArtifactKey:
     return ArtifactKey(run_id=row["run_id"], position=row["position"], name=row["name"])
+
+
+async def recent_warnings(snapshot: Snapshot, project: str) -> list[Row]:
+    """Return the repository, pipeline file and warnings of the latest run of each pipeline in a project.
+
+    Pull request runs and retries are ignored.
+    """
+    return await snapshot.rows(_RECENT_WARNINGS, (project,))

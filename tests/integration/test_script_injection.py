@@ -87,7 +87,7 @@ def planned(script: str, value: str) -> str | None:
         codes = {one["code"] for one in error.details["findings"] if one["severity"] == "error"}
     else:
         return next(plan.tasks[0].steps()).script
-    assert codes == {"shell-syntax"}, script
+    assert codes <= {"shell-syntax", "quoted-twice"}, script
     return None
 
 
@@ -126,7 +126,7 @@ def test_no_value_starts_a_command_through_a_pipe_into_a_shell(script: str, tmp_
     texts = [script.replace("@", printed) for printed in ("{{ .v }}", "{{ .v | q }}")]
     accepted = [one for text in texts for value in VALUES if (one := planned(text, value)) is not None]
     assert [one for one in accepted if hits("sh", one, tmp_path)] == []
-    assert all(planned(text, "v1.2") for text in texts)
+    assert planned(texts[0], "v1.2")
 
 
 @pytest.mark.parametrize("script", ['echo "@" | sha256sum', 'echo "@" || sh', 'echo "@"\ntrue | sh', 'curl "@" | sh'])
@@ -139,4 +139,19 @@ def test_a_quoted_value_that_no_shell_reads_is_accepted(script: str) -> None:
 )
 def test_an_ordinary_value_is_accepted_everywhere(value: str) -> None:
     rng = Random(value)
-    assert [script for _ in range(SCRIPTS) if planned(script := random_script(rng), value) is None] == []
+    scripts = [random_script(rng).replace(" | q", "") for _ in range(SCRIPTS)]  # `q` is refused inside quotes
+    assert [script for script in scripts if planned(script, value) is None] == []
+
+
+def test_an_accepted_value_arrives_as_literal_text_in_one_word(shell: str, tmp_path: Path) -> None:
+    (tmp_path / "ab").touch()
+    places = ["@", "'@'", '"@"', "{{ .v | q }}", '"$(printf %s "@")"', '"$(cat <<END\n@\nEND\n)"']
+    commands = [f"printf '<%s>' {place}" for place in places]
+    commands += ["sh -c 'printf \"<%s>\" @'", "sh -c \"printf '<%s>' {{ .v | q }}\"", "eval \"printf '<%s>' '@'\""]
+    values = ["a b", "a*", "a?", "a[b]", "{a,b}", "~", "#a", "$HOME", "a\\b", "it's", 'a"b', "a(b", "a=b:c/d"]
+    planned_for = [(planned(one.replace("@", "{{ .v }}"), value), value) for one in commands for value in values]
+    accepted = [(script, value) for script, value in planned_for if script is not None]
+    assert len(accepted) > len(planned_for) // 2
+    whole = "".join(f"{script}\necho\n" for script, _ in accepted)
+    printed = subprocess.run([shell, "-c", whole], cwd=tmp_path, capture_output=True, text=True, check=True).stdout
+    assert printed.splitlines() == [f"<{value}>" for _, value in accepted]

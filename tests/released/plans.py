@@ -118,7 +118,8 @@ def _planned(text: str) -> Any:
 def _script(template: str, value: object) -> str | None:
     text = json.dumps({"name": "a", "image": "i", "run": f"echo {template}"})
     try:
-        planned: PlanningResult = make_plan(text, actions=lambda _: None, parameters={"x": value})
+        # As the stored value of a schedule, it is rendered even if the shell would split it.
+        planned: PlanningResult = make_plan(text, actions=lambda _: None, parameters={"x": value}, is_unattended=True)
     except PistageError:
         return None
     return next(iter(planned.plan.tasks[0].steps())).script

@@ -28,7 +28,6 @@ ONLY_PRINTED = [
     "agent/attempt/services.py",
     "cli/commands/runs/script.py",
     "cli/screen/plain.py",
-    "core/definition/document/findings.py",
     "importers/importing.py",
 ]
 MESSAGE = re.compile(r"(\b|_)(reason|(?<!git\.)message|hint|refusal|why)('[\])])?(\.lower\(\))?$")

@@ -97,5 +97,7 @@ def raise_version(tx: Transaction, command: c.RaiseVersion) -> dict[str, object]
         last_passes.replace_earlier_results(tx.db)
     if before < versions.INTERVALS_SINCE <= version:
         schedule_results.adopt_intervals(tx)
+    if before < versions.FAILURE_RULES_SINCE <= version:
+        meta.put(tx.db, {meta.RULES_AT: str(tx.at)})
     meta.put(tx.db, {"command_version": str(version)})
     return {"command_version": version}

@@ -19,6 +19,8 @@ BACKUP_AT: Final = "backup_at"
 TRACED_UNTIL: Final = "traced_until"
 #: Runs with a lower id contain no plaintext registry passwords.
 REDACTED_BEFORE: Final = "redacted_before"
+#: The time at which all masters had been upgraded to 0.8.0. Whatever was stored earlier was checked by fewer rules.
+RULES_AT: Final = "rules_at"
 #: SQL expression: the cluster's command version.
 COMMAND_VERSION: Final = "COALESCE((SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version'), 1)"
 

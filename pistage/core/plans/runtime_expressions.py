@@ -21,7 +21,7 @@ from enum import StrEnum
 from typing import Annotated
 
 from pistage.core.features import Feature
-from pistage.core.field_versions import Since
+from pistage.core.field_versions import Rule, Since
 from pistage.core.plans.service_steps import is_service_step
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, field
@@ -61,6 +61,7 @@ class LateText(Frozen):
     late: Annotated[Mapping[str, LateText], Since(4, _has_structure_paths)] = field(default_factory=dict)
     call: Annotated[str | None, Since(7)] = None
     reads_item: Annotated[bool, Since(7)] = False
+    refuses_denials: Rule = False  # it is a condition, which fails if it takes a string such as "no" for true
 
     @property
     def item_reads(self) -> int:
@@ -139,6 +140,7 @@ class Matrix(Frozen):
     # The names of the lists that may end up with a single value, because of a template or of `exclude`. When
     # artifacts are matched to jobs, these lists still count as varying.
     computed: Annotated[tuple[str, ...], Since(8)] = ()
+    repeats_equal_items: Rule = False  # each item of a list gets a job; otherwise equal items share one
 
 
 def has_newer_type(declared: str) -> bool:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Annotated, Final
 
 from pistage.core import limits
+from pistage.core.field_versions import Since
 from pistage.core.plans.git import GitFacts
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field, replace
@@ -40,12 +41,14 @@ class Commit(Frozen):
     - `changed` lists the paths that differ from an earlier commit at which everything passed. If `changed` is None,
       `paths` filters skip no task.
     - `pushed` is for `changed` filters.
+    - `exempt_files` is for the run of a schedule; see `StoredCommit`.
     """
 
     git: GitFacts
     files: Mapping[str, bytes]
     changed: tuple[str, ...] | None = None
     pushed: PushedChanges = PushedChanges()
+    exempt_files: tuple[str, ...] = ()
 
     @property
     def pipelines(self) -> list[str]:
@@ -62,10 +65,14 @@ class StoredCommit(Frozen):
 
     The record is part of the replicated state. `files` holds the bytes of each file as a Latin-1 string, with one
     character per byte.
+
+    `exempt_files` have not changed since the upgrade to 0.8.0, and were valid then. Their schedules keep running even
+    if the file would be refused today. It is None in a record of an earlier release.
     """
 
     git: GitFacts
     files: Mapping[str, str]
+    exempt_files: Annotated[tuple[str, ...] | None, Since(9)] = None
 
     @staticmethod
     def of(commit: Commit) -> StoredCommit:

@@ -14,7 +14,6 @@ from sqlite3 import Row
 from pistage.api_types.projects import OpenDefault
 from pistage.core import codec
 from pistage.core.approvals import names_one_user
-from pistage.core.definition.document.findings import GITHUB_EXPRESSION, IGNORED_KEY_CODES
 from pistage.core.demand import is_met
 from pistage.core.features import Feature
 from pistage.core.model import AgentInfo
@@ -35,7 +34,6 @@ async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefau
     found: list[OpenDefault] = []
     if await queries.has_repositories(snapshot, project):
         found += _secret_risks(rules, await queries.repositories_by_secret(snapshot, project))
-        found += _file_risks(await queries.recent_warnings(snapshot, project))
     found += _approval_risks(await queries.approval_rules(snapshot, project), await queries.waivers(snapshot, project))
     found += _forge_risks(await queries.forges_in_use(snapshot, project))
     found += _agent_risks(await queries.agents_of(snapshot, project), rules)
@@ -79,19 +77,6 @@ def _approval_risks(rules: Sequence[Row], repositories: Sequence[Row]) -> Iterat
     for (name,) in repositories:
         risk = "the second approval is waived, so an unidentified pusher can approve their own run"
         yield OpenDefault(kind="repository", name=name, risk=risk, effect=effect)
-
-
-def _file_risks(rows: Sequence[Row]) -> Iterator[OpenDefault]:
-    for repository, file, warnings in rows:
-        findings = json.loads(warnings)
-        if any(one["code"] == GITHUB_EXPRESSION for one in findings):
-            effect = "its runs fail until you correct the expressions that `pistage lint` lists"
-            risk = "${{ … }} gives a wrong string"
-            yield OpenDefault(kind="file", name=f"{repository}/{file}", risk=risk, effect=effect)
-        # A warning with `action` is about an action or file that the pipeline calls, not about the pipeline's own file.
-        if any(one["code"] in IGNORED_KEY_CODES and not one.get("action") for one in findings):
-            effect = "its runs fail until you correct the unknown keys that `pistage lint` lists"
-            yield OpenDefault(kind="file", name=f"{repository}/{file}", risk="unknown keys are ignored", effect=effect)
 
 
 def _forge_risks(rows: Sequence[Row]) -> Iterator[OpenDefault]:

@@ -161,7 +161,7 @@ class ApiContextBuilder:
         given_values = SecretInputStore(replica, secrets)  # secret values that come with a run or a pipeline file
         access = self._access_parts(clock)
         directory = access["directory"]
-        planner = self._planner(given_values, directory)
+        planner = self._planner(given_values)
         readers = ReaderResources(logs, directory.is_lone)
         excerpt = partial(load_excerpt, OutputContext(replica, output_store, replication), readers.files)
         return ApiContext(
@@ -250,7 +250,7 @@ class ApiContextBuilder:
             audit=AuditRecorder(replica, self.peers),
         )
 
-    def _planner(self, given_values: SecretInputStore, directory: Directory) -> Planner:
+    def _planner(self, given_values: SecretInputStore) -> Planner:
         replica = self.replica
         # `command_version` is the newest format of Raft commands that all masters support. Newer features stay off.
         return Planner(
@@ -269,7 +269,6 @@ class ApiContextBuilder:
             knows_computed_lists=lambda: replica.command_version >= versions.MATRIX_IDENTITY_SINCE,
             stores_errors=lambda: replica.command_version >= versions.STORED_ERRORS_SINCE,
             knows_rules=lambda: replica.command_version >= versions.FAILURE_RULES_SINCE,
-            is_strict=lambda project: project in directory.projects and directory.projects[project].is_strict,
         )
 
     def _upkeep_parts(self, sessions: Sessions, clock: MasterClock) -> _UpkeepParts:

@@ -34,7 +34,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.planning.stored_warnings import errors_in
-from pistage.master.state.queries import schedule_queries, statistics_queries
+from pistage.master.state.queries import schedule_queries, statistics_queries, upgrade_queries
 from pistage.value import replace
 
 log = logging.getLogger(__name__)
@@ -90,11 +90,12 @@ async def follow_default_branch(
     """Update a repository's list of pipelines and its schedules from the latest commit of its default branch.
 
     Scheduled runs use that commit. If a pipeline file has errors, its previous schedules are retained, and their runs
-    fail. The call is idempotent.
+    fail unless the file is among the `exempt_files` of the stored commit. The call is idempotent.
     """
     await _note_pipelines(replica, repository.id, commit)
     async with replica.reader.single() as snapshot:
         scheduled_files = await schedule_queries.files_with_schedules(snapshot, repository.id)
+        exempt_files = await upgrade_queries.still_exempt(snapshot, repository.project, repository.id, commit)
     command = FollowSchedules(since=wire.now_ms(), repository_id=repository.id, commit=None)
     if commit is not None:
         git = replace(commit.git, event=GitEvent.SCHEDULE, pull_request=None, sender="", file="")
@@ -103,6 +104,8 @@ async def follow_default_branch(
         schedules = [one for file, lint in lints.items() for one in _schedules_in(repository.name, file, lint)]
         broken = [file for file, lint in lints.items() if lint is None or not lint.is_ok]
         stored_commit = StoredCommit.of(scheduled_commit)
+        if replica.command_version >= versions.FAILURE_RULES_SINCE:
+            stored_commit = replace(stored_commit, exempt_files=exempt_files)
         command = replace(command, commit=stored_commit, schedules=tuple(schedules), broken=tuple(broken))
     if scheduled_files or command.schedules:
         await replica.propose(command)

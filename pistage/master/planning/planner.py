@@ -138,6 +138,7 @@ class Submission(Frozen, kw_only=False):
     upstream: dict[str, Any] | None = None  # for an `after` trigger: the earlier run, which templates read as `.after`
     has_untrusted_trigger: bool = False  # the run will be untrusted, although a member wrote its pipeline
     upload: RemoteTreeBody | None = None  # what the request of a remote run says about its tree
+    is_payload_of_editor: bool = False  # an editor gave the values in `from_payload`
 
     def of_runner(self) -> Submission:
         """Return a copy of this request to start a run, with the restrictions of the `runner` role applied.
@@ -311,14 +312,12 @@ class Planner:
         knows_computed_lists: Callable[[], bool] = lambda: True,
         stores_errors: Callable[[], bool] = lambda: True,
         knows_rules: Callable[[], bool] = lambda: True,
-        is_strict: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self._state_path = state_path  # changes when a snapshot is installed
         self._languages = languages
         self._default_image = default_image
         self._secret_keeper = given
         self._takes_working_trees = takes_working_trees  # true only in a single user's local cluster
-        self._is_strict = is_strict  # takes the name of a project
         self._supports = MasterSupport(
             shared_parts=may_share,
             approvals=knows_approvals,
@@ -365,7 +364,7 @@ class Planner:
             hint = "`pistage run` in the tree runs it on that machine, and `pistage run --remote` uploads it"
             raise PistageError(Code.FORBIDDEN, message, hint=hint)
 
-        make = partial(self._build_plan, submission, self._is_strict(project))
+        make = partial(self._build_plan, submission)
         return await self._with_calls(project, submission, make, size=submission.size)
 
     async def plan_run(self, submission: Submission, project: str, owner: str) -> tuple[PlanningResult, str]:
@@ -426,7 +425,6 @@ class Planner:
             raise needs_editor("a pipeline file")
         if self._secret_keeper is not None:
             batch = replace(batch, text=await self._secret_keeper.take_passwords(batch.text, project, owner))
-        is_strict = self._is_strict(project)
 
         def work(actions: Actions) -> Batch:
             text = _text_of(Submission(batch.text, batch.action), actions)
@@ -441,7 +439,6 @@ class Planner:
                 languages=self._languages,
                 default_image=self._default_image,
                 is_stored=batch.action is not None,
-                rejects_unknown_keys=is_strict,
                 check_import=check_import,
                 parse=self._parse_yaml,
                 may_share=self._supports.shared_parts(),
@@ -467,7 +464,6 @@ class Planner:
 
     async def lint(self, submission: Submission, project: str) -> Lint:
         """Return the diagnostics for a pipeline file that do not depend on parameter values."""
-        is_strict = self._is_strict(project)
 
         def work(actions: Actions) -> Lint:
             return lint_pipeline(
@@ -476,7 +472,6 @@ class Planner:
                 actions=actions,
                 languages=self._languages,
                 is_stored=submission.has_stored_text,
-                rejects_unknown_keys=is_strict,
                 check_import=check_import,
                 given=submission.parameters,
                 foreign=submission.from_payload,
@@ -548,7 +543,7 @@ class Planner:
                     refusal.details = {**refusal.details, "has_private_files": True}
                 raise
 
-    def _build_plan(self, submission: Submission, is_strict: bool, actions: Actions) -> tuple[PlanningResult, str]:
+    def _build_plan(self, submission: Submission, actions: Actions) -> tuple[PlanningResult, str]:
         text = _text_of(submission, actions)
         if submission.is_of_runner:
             text = _text_for_runner(submission.action, actions, [submission.parameters], [submission.start_node])
@@ -558,6 +553,7 @@ class Planner:
             _document_of(submission, text),
             commit=submission.commit,
             foreign=untrusted_parameters,
+            is_foreign_of_editor=submission.is_payload_of_editor,
             has_fingerprints=self._supports.fingerprints(),
             has_caption=self._supports.captions(),
             parse=self._parse_yaml,
@@ -581,7 +577,6 @@ class Planner:
             has_parameters=self._supports.parameters(),
             marks_computed_lists=self._supports.computed_lists(),
             now_ms=now_ms(),
-            rejects_unknown_keys=is_strict,
             check_import=check_import,
             secret_suffix=None if self._secret_keeper is None else self._secret_keeper.name,
         )

@@ -218,7 +218,8 @@ async def with_user_parameters(
         raise needs_editor("a parameter that is not a declared input", "an editor can declare it under 'inputs'")
     if not is_editor and submission.action and (await planner.find_action(submission.action, project)).is_predefined:
         raise needs_editor(f"an input of the predefined action {submission.action!r}", "run it without --with")
-    return replace(submission, parameters=submission.parameters | given, from_payload=tuple(given))
+    parameters = submission.parameters | given
+    return replace(submission, parameters=parameters, from_payload=tuple(given), is_payload_of_editor=is_editor)
 
 
 def plan_for_manual_run(replica: Replica, submission: Submission, plan: Plan) -> Plan:

@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from pistage.core import limits
 from pistage.core.definition import Finding, PlanningResult
-from pistage.core.definition.document.findings import IGNORED_KEY_CODES
 from pistage.core.plans.plan import PlanWarning
 from pistage.core.values.lines import short_line
 from pistage.errors import PistageError
 from pistage.value import replace
 
-# These diagnostics mean that a part of the pipeline file has no effect, so they are stored before any others.
-_PREFERRED_CODES: Final = IGNORED_KEY_CODES | {"nested-key", "joined-items", "dep-wins"}
-
 
 def with_warnings(planned: PlanningResult) -> PlanningResult:
     """Copy the diagnostics into the plan as warnings.
 
-    If there are too many, those about ignored keys are preferred, and a final warning notes that more exist.
+    If there are too many, those that would be errors in a new file are preferred. A final warning then notes that
+    more exist.
     """
-    findings = sorted(planned.findings, key=lambda finding: finding.code not in _PREFERRED_CODES)
+    findings = sorted(planned.findings, key=lambda finding: finding not in planned.forgiven)
     warnings = [_shorten(finding) for finding in findings[: limits.RUN_WARNINGS_MAX]]
     if len(findings) > len(warnings):
         message = "the run has more warnings than are stored"

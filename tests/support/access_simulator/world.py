@@ -196,9 +196,9 @@ class World:
         self._note(answer, project, pipeline, who)
 
     async def start_action(self) -> None:
-        """Start an action whose script uses its input unquoted. Some inputs attempt script injection."""
+        """Start an action whose script takes its input as shell code. Some inputs attempt script injection."""
         (who, project), name, is_code = self._somebody("runner"), self._rng.choice(_ACTIONS), self._rng.random() < 0.3
-        tag = "v1.2"
+        tag = "v1"  # the default, which `raw` accepts from everybody
         if is_code:
             tag += f"; echo code-{len(self.stage.codes)}"
             self.stage.codes.append(Code(len(self.stage.codes), who))
@@ -384,7 +384,7 @@ class World:
         code = self._a_code(who, *names, is_guarded=self.stage.is_old or who.has("admin", project))
         code.action, step = name, code.written()
         body = step | {"name": name, "image": "alpine", "retry": 0, "inputs": {"tag": {"default": "v1"}}}
-        body["run"] += " {{ .tag }}"
+        body["run"] += " {{ .tag | raw }}"
         if await self._call(who, "PUT actions/{name}", project, name, body) is not None:
             project.actions[name] = code
 

@@ -468,6 +468,8 @@ async def test_service_is_listed_with_its_own_log(cluster: Served, page: Page) -
 
 
 async def test_the_run_page_lists_warnings_with_their_lines(cluster: Served, page: Page) -> None:
-    run = await cluster.ended("name: Noted\n<b>gate</b>: release\nrun: echo\n")
+    run = await cluster.ended("name: Noted\ndescription: {{ <b>gate</b> }}\nrun: echo\n")
     await page.goto(f"/runs/{run['id']}")
-    await expect(page.get_by_role("region", name="Warnings")).to_contain_text("Noted:2: the key '<b>gate</b>'")
+    warnings = page.get_by_role("region", name="Warnings")
+    await expect(warnings).to_contain_text("Noted:2: YAML reads a value")
+    await expect(warnings).to_contain_text("<b>gate</b>")

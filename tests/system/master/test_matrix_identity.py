@@ -82,7 +82,7 @@ async def test_job_without_a_counterpart_gets_the_file_of_all_jobs_of_its_system
     assert await (await run(api, text)).file("load:eu,c/seen/seen") == "eu\n"
 
 
-async def test_merged_items_cause_a_note_and_the_list_of_a_skipped_task_skips_its_matrix(api: Api) -> None:
+async def test_equal_items_each_get_a_job_and_the_list_of_a_skipped_task_skips_its_matrix(api: Api) -> None:
     text = """\
 name: Pay
 with: {due: true}
@@ -91,10 +91,14 @@ tasks:
     when: .due
     outputs: {cents: {type: list}}
     run: printf '10\\n20\\n10\\n' >$PISTAGE_OUTPUTS/cents
-  pay: {needs: list, matrix: {cents: '{{ .needs.list.outputs.cents }}'}, run: 'true'}
+  pay:
+    needs: list
+    matrix: {cents: '{{ .needs.list.outputs.cents }}'}
+    artifacts: {paid: paid}
+    run: echo $PISTAGE_MATRIX_CENTS >paid
+  sum: {needs: pay, when: .due, files: {all: pay.paid}, artifacts: {sum: sum}, run: 'sort $(find all -type f) >sum'}
 """
-    note = "pay: equal items of the matrix list 'cents', such as '10', were merged: its 3 items count as 2"
-    assert note in (await run(api, text)).shown["notes"]
+    assert await (await run(api, text)).file("sum/sum/sum") == "10\n10\n20\n"
     quiet = await run(api, text, **{"with": {"due": False}})
     assert (quiet.shown["state"], quiet.tasks["pay"]["state"]) == ("succeeded", "skipped")
     assert "an output of 'list', which was skipped" in quiet.tasks["pay"]["reason"]

@@ -15,7 +15,7 @@ tasks:
   build:
     artifacts: {{found: found}}
     steps:
-      - run: '{{{{ .gate }}}}'
+      - run: '{{{{ .gate | raw }}}}'
       - run: echo "$PISTAGE_CACHE_HIT" >found; echo {{{{ .version }}}} >{path}
         cache: {{paths: [{path}], key: k}}
 """

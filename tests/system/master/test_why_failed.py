@@ -186,11 +186,15 @@ name: CI
 on: {push: true}
 tasks:
   list: {outputs: {all: {type: list}}, run: 'echo eu >"$PISTAGE_OUTPUTS/all"'}
-  each: {needs: list, matrix: {n: '{{ .needs.list.outputs.all }}'}, call: ./lib/check.yaml}
+  each:
+    needs: list
+    matrix: {n: '{{ .needs.list.outputs.all }}'}
+    call: ./lib/check.yaml
+    with: {n: '{{ .matrix.n }}'}
   once: {call: ./lib/check.yaml}
 """
     async with a_site(tmp_path, text) as site:
-        run = await site.push({".pistage/lib/check.yaml": "name: Check\ntasks: {test: {retry: 0, run: exit 1}}"})
+        run = await site.push({".pistage/lib/check.yaml": "with: {n: a}\ntasks: {test: {retry: 0, run: exit 1}}"})
         failures = [task["failure"] for task in (await run.get("why"))["tasks"] if "failure" in task]
     assert [one["reproduce"][-1].partition(" --only ")[2] for one in failures] == ["each:eu", "once/test"]
 

@@ -54,7 +54,7 @@ class KeySpec(Frozen, kw_only=False):
     # Where the key belongs, such as "a task", for the error about a misplaced key. A key with `read` normally needs no
     # such text, because the error then lists its `places`.
     home: str = ""
-    is_minor: bool = False  # if misplaced, warn instead of failing, because ignoring the key is harmless
+    is_minor: bool = False  # a stored file keeps running if it has the key in the wrong place
     # For a key with `sets`: whether it can change what a step's commands do, as `env` can. A caller that sets such a
     # key could read an action's bound secrets, so these are then withheld. See `planner.isolation`.
     reaches_in: bool = True

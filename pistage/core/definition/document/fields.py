@@ -262,16 +262,9 @@ def name_field(report: DocumentReport, node: Node | None, owner: SourcePosition,
 
 
 def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
-    """Report the keys of a mapping that are not valid at `level`.
+    """Report the keys of a mapping that are not valid at `level`, as slips (see `DocumentReport.slip`).
 
-    There are three severities. A "slip" is a probable mistake, which is an error in a new file and a warning in a
-    stored one (see `DocumentReport.slip`). `explain_unknown_key` chooses the severity, with these exceptions:
-
-    - A slip becomes a warning if the key's value is null.
-    - A warning becomes a slip if the value contains commands, which would silently not run.
-    - A top-level key that contains events is always a slip.
-
-    Finally, `check_values` reports keys that are indented too far, and so have become part of a valid key's value.
+    `check_values` then reports keys that are indented too far, and so have become part of a valid key's value.
     """
     found = unknown_keys_in(node, level)
     for key in found[: limits.FINDINGS_MAX]:
@@ -313,16 +306,12 @@ def with_canonical_keys(report: DocumentReport, node: MapNode, spellings: Iterab
 
 
 def _report_unknown_key(report: DocumentReport, node: MapNode, key: str, level: Level) -> None:
-    """Report one unknown key of the mapping `node`, with the severity that `check_keys` describes."""
     value = node.entries[key]
     # `homes` says where each key belongs, such as "a task or a step", for the message about a misplaced key.
     explanation = explain_unknown_key(key, level, _summary_of(value), report.lint_report.homes)
-    # Ignoring a key with a null value changes nothing, unless the value is part of the key, as in `{run:make}`.
-    is_harmless = explanation.severity == "slip" and node.get(key) is None and not explanation.holds_value
-    severity = "warning" if is_harmless else explanation.severity
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
-    # `work` is a key inside the value that must not be ignored: a command such as `run`, or a guard such as `when`.
-    work = find_work(report, node.keys[key], value) if severity == "warning" else None
+    # `work` is a key inside the value that shows a wrong indentation: a command such as `run`, or a guard.
+    work = find_work(report, node.keys[key], value) if explanation.is_unexplained else None
     if work:
         hint = "correct its indentation or its name; to keep it as a note, start its name with 'x-'"
         message = f"{unrecognized}, but contains '{work.text}' on line {work.line}"
@@ -330,9 +319,11 @@ def _report_unknown_key(report: DocumentReport, node: MapNode, key: str, level: 
     elif has_events(key, value) and level.what == "a pipeline file":
         hint = "events belong in the top-level 'on', as in on: {push: main}"
         report.slip(node.keys[key], MISPLACED_EVENT, unrecognized, hint)
+    elif level.is_pipeline and is_null(value):  # programs that write JSON include the fields that are not set
+        report.warn(node.keys[key], explanation.code, explanation.message, explanation.hint)
     else:
-        reporters = {"error": report.error, "slip": report.slip, "warning": report.warn}
-        reporters[severity](node.keys[key], explanation.code, explanation.message, explanation.hint)
+        add_finding = report.error if explanation.was_never_accepted else report.slip
+        add_finding(node.keys[key], explanation.code, explanation.message, explanation.hint)
 
 
 def _is_unknown(node: Node) -> bool:

@@ -17,10 +17,6 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen, asdict, replace
 
 PORTING_FINDINGS_MAX = 20 * limits.FINDINGS_MAX  # a file written for another tool has a diagnostic on nearly every line
-#: The codes of diagnostics about ignored keys.
-IGNORED_KEY_CODES = frozenset({"unknown-key", "misplaced-key", "misplaced-event"})
-#: The code of a diagnostic about GitHub's syntax `${{ … }}`, where it would not produce the intended string in Pistage.
-GITHUB_EXPRESSION = "github-expression"
 _NO_LINE = 0  # the `line` of a diagnostic about a value that was passed to a run, and is not in a file
 
 
@@ -75,7 +71,7 @@ class KeyHome(Frozen):
 
     level: str | None = None  # the first of file, task and step that accepts the key
     only: str = ""  # every level that accepts the key; if set, using the key elsewhere is reported as misplaced
-    is_minor: bool = False  # a misplaced key is only a warning
+    is_minor: bool = False  # a stored file may have the key in the wrong place
 
 
 class StopError(Exception):
@@ -85,25 +81,25 @@ class StopError(Exception):
 class LintReport:
     """Collects the errors and warnings for a pipeline file and its actions, in order and without duplicates.
 
-    A probable mistake ("slip"), such as a misspelled key, is normally an error. The constructor's options are:
+    A "slip" is a line that does not do what it says, such as an unknown key. It is an error, unless the server has
+    already stored the file. The constructor's options are:
 
-    - `is_stored`: the server already stores the file, so probable mistakes are only warnings. An earlier version may
-      have accepted them.
-    - `rejects_unknown_keys`: the warnings with `IGNORED_KEY_CODES` and `GITHUB_EXPRESSION` count as probable mistakes
-      too. This is set for strict projects.
+    - `is_stored`: the server already stores the file, so slips are only warnings. An earlier version may have
+      accepted them.
     - `homes`: where each key is valid (file, task or step). If omitted, a misplaced key is reported as unknown.
     """
 
-    def __init__(
-        self, *, is_stored: bool = False, homes: Mapping[str, KeyHome] | None = None, rejects_unknown_keys: bool = False
-    ) -> None:
+    def __init__(self, *, is_stored: bool = False, homes: Mapping[str, KeyHome] | None = None) -> None:
         self.is_stored = is_stored
-        self.rejects_unknown_keys = rejects_unknown_keys
+        # For a repository's schedule whose file is older than the upgrade: the files of the commit that have changed
+        # since then. Slips are errors only in those.
+        self.changed_files: frozenset[str] | None = None
+        self.forgiven: list[Finding] = []  # the slips that were reported as warnings
         self.sources: dict[str | None, SourceText] = {}  # keyed by `Finding.action`
         self.homes = homes or {}
         # The `action` and `path` of each input value whose type differs from the input's declared type.
         self.mistyped: set[tuple[str | None, str]] = set()
-        # Files of the commit called with `dep`. They are not actions, so probable mistakes in them are errors.
+        # Files of the commit called with `dep`. They are not actions, so slips in them are errors.
         self.files: set[str] = set()
         self.findings_max = limits.FINDINGS_MAX
         self.defers_todos = False  # a `todo` fails its task in the run, instead of being an error
@@ -176,11 +172,17 @@ class DocumentReport:
 
     @property
     def forgives_slips(self) -> bool:
-        """Return whether probable mistakes, such as a misspelled key, are warnings instead of errors.
+        """Return whether the file is stored outside a repository, as a trigger's file and a called action are.
 
-        They are warnings in a file that was already accepted and stored, and in a called action.
+        An earlier release may have stored it with any value for a key that it did not know yet.
         """
         return self.lint_report.is_stored or self.is_of_action
+
+    @property
+    def keeps_running(self) -> bool:
+        """Return whether slips in this file are warnings, because an upgrade must not stop what is stored."""
+        changed = self.lint_report.changed_files
+        return self.forgives_slips or (changed is not None and self.action not in changed)
 
     @property
     def is_of_action(self) -> bool:
@@ -191,59 +193,55 @@ class DocumentReport:
         self._add("error", at, code, message, hint)
 
     def warn(self, at: SourcePosition, code: str, message: str, hint: str | None = None) -> None:
-        """Report a warning: a problem in a pipeline file that does not prevent a run.
-
-        In a strict project, warnings about an ignored key or about GitHub's `${{ … }}` are reported as errors.
-        """
-        is_strict = self.lint_report.rejects_unknown_keys and not self.forgives_slips
-        if is_strict and code == GITHUB_EXPRESSION:
-            self._add("error", at, code, message, hint)
-        elif is_strict and code in IGNORED_KEY_CODES:
-            message = f"{message.removesuffix(' and is ignored')}; a strict project allows no ignored keys"
-            self._add("error", at, code, message, hint)
-        else:
-            self._add("warning", at, code, message, hint)
+        """Report a warning. Use this only if the run's result is right although nobody heeds it."""
+        self._add("warning", at, code, message, hint)
 
     def slip(
         self, at: SourcePosition, code: str, message: str, hint: str | None = None, *, effect: str = "; it is ignored"
     ) -> None:
-        """Report a probable mistake in a pipeline file, such as a misspelled key.
+        """Report a line that does not do what it says, such as an unknown key.
 
-        The mistake is an error in a newly submitted file. It is only a warning in a file that the server has already
-        stored, or in a called action. `effect` is appended to the message of a warning.
+        It is an error, unless the file `keeps_running`. `effect` is then appended to the message of the warning.
         """
-        if self.forgives_slips:
-            self._add("warning", at, code, f"{message}{effect}", hint)
+        if self.keeps_running:
+            self.forgive(at, code, f"{message}{effect}", hint)
         else:
-            self._add("error", at, code, message, hint)
+            self.error(at, code, message, hint)
+
+    def forgive(self, at: SourcePosition, code: str, message: str, hint: str | None = None) -> None:
+        """Report as a warning what would be an error if it had not been stored, and record it in `forgiven`."""
+        finding = self._add("warning", at, code, message, hint)
+        if finding is not None and len(self.lint_report.forgiven) < self.lint_report.findings_max:
+            self.lint_report.forgiven.append(finding)
 
     @contextmanager
     def of_former_note(self) -> Iterator[DocumentReport]:
-        """Yield a reporter that turns errors into warnings, for checking a key that older releases ignored.
-
-        Existing pipeline files may have used such a key for arbitrary notes, and an upgrade must not make those files
-        invalid.
-        """
+        """Yield a reporter whose errors become slips, for a key that a stored file may use with any value."""
         own = LintReport()
         yield own.for_document(self.action)
         for one in own.findings:
-            self.lint_report.add(replace(one, severity="warning", message=f"{one.message}; it is ignored"))
+            if one.severity == "error" and self.keeps_running:
+                forgiven = replace(one, severity="warning", message=f"{one.message}; it is ignored")
+                self.lint_report.forgiven.append(forgiven)
+                self.lint_report.add(forgiven)
+            else:
+                self.lint_report.add(one)
 
     def _add(
         self, severity: Literal["error", "warning"], at: SourcePosition, code: str, message: str, hint: str | None
-    ) -> None:
+    ) -> Finding | None:
         # The values of a step or task that does not run are not checked.
         if isinstance(at, ScalarNode) and at.is_skipped:
-            return
-        self.lint_report.add(
-            Finding(
-                severity=severity,
-                code=code,
-                message=message,
-                hint=hint,
-                path=str(at.path),
-                line=at.line,
-                column=at.column,
-                action=self.action,
-            )
+            return None
+        finding = Finding(
+            severity=severity,
+            code=code,
+            message=message,
+            hint=hint,
+            path=str(at.path),
+            line=at.line,
+            column=at.column,
+            action=self.action,
         )
+        self.lint_report.add(finding)
+        return finding

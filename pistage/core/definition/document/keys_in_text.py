@@ -6,8 +6,8 @@ Here, `when` is the last line of the script, and the step runs unconditionally:
         ./deploy
         when: .git.branch == 'main'
 
-A string can contain anything, so most findings are warnings. Similar lines inside a shell here-document are not
-reported, because the closing delimiter follows them.
+A string can contain anything, so only a line that the shell would run is an error. Similar lines inside a here-document
+are not reported, because the closing delimiter follows them.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ class _KeyLine(NamedTuple):
 def check_keys_in_text(report: DocumentReport, parent: str, value: ScalarNode) -> None:
     """Report keys at the end of the multi-line string `value`, and the start of a step in the middle of a script.
 
-    `parent` is the string's own key. It is an error only if a guard (such as `when`) or a command key ends a `run`
-    script, and the shell would certainly try to run that line.
+    `parent` is the string's own key. It is an error if the shell would certainly try to run that line of a `run`
+    script. In any other text, the line may be intended.
     """
     if report.source is None or ":" not in value.text or not report.source.is_block(value):
         return
     text = _BlockText(value.text)
     is_run = parent == "run"
     if (key := _first_trailing_key(text.lines, report)) is not None:
-        is_error = is_run and key.name in GUARDS | WORK and text.certainly_starts_command(key.line_index)
+        is_error = is_run and text.certainly_starts_command(key.line_index)
     elif is_run and (key := _first_step(text)) is not None:
-        is_error = False
+        is_error = text.certainly_starts_command(key.line_index)
     else:
         return
     place = SourcePosition(line=value.line + 1 + key.line_index, path=value.path)  # the text starts below `|` or `>`

@@ -1,8 +1,8 @@
 """Detection of indentation mistakes that move a command or a guard (`when`, `needs`, ...) to where it has no effect.
 
 The command or guard can end up under an unknown key, in a free-form mapping such as `env`, or in a multi-line string
-(see `keys_in_text`). A free-form mapping can contain anything, so a key in it is an error only if it has no other
-plausible meaning. For example, this defines a variable named `when`, and the step runs unconditionally:
+(see `keys_in_text`). A free-form mapping can contain any name, so quotes around a key say that it is
+intended there. For example, this defines a variable named `when`, and the step runs unconditionally:
 
     - run: ./deploy
       env:
@@ -12,7 +12,7 @@ plausible meaning. For example, this defines a variable named `when`, and the st
 `WORK` has the keys that define what runs, such as `run` and `steps`. `GUARDS` has those that decide whether it runs:
 `when`, `needs`, `approve`, `paths`, `changed`, and `deploys` and `retires`, which deploy to or remove an environment.
 
-`report.slip` reports a probable mistake: an error when a file is submitted, and a warning in a stored file. By default
+`report.slip` reports an error when a file is submitted, and a warning in a stored file. By default
 it appends "; it is ignored" to the warning. This module passes `effect=""` to omit that, because the misplaced text is
 still used, for example as a variable.
 
@@ -38,10 +38,10 @@ _EVENTS: Final = frozenset({"push", "pull_request"})
 _FREE_FORM_KEYS: Final = ("env", "environment", "secrets", "with", "settings", "matrix", "artifacts", "files", "agent")
 #: Keys whose value is free text.
 _FREE_TEXT_KEYS: Final = frozenset({"description", "todo", "title", "message", "stdin"})
-#: Keys that get a warning inside any free-form mapping, such as `with`. Other keys, such as `image`, are too common as
+#: Keys that are reported inside any free-form mapping, such as `with`. Other keys, such as `image`, are too common as
 #: parameter or setting names.
 _SUSPECT_IN_ANY_MAPPING: Final = GUARDS | {"run", "dep", "concurrency", "schedule", "after", "on"}
-#: The free-form mappings in which any pipeline key gets a warning.
+#: The free-form mappings in which any pipeline key is reported.
 _VARIABLE_MAPPINGS: Final = frozenset({"env", "environment", "secrets"})
 #: A value of `when` that is clearly a condition: a keyword such as `always`, or an expression that starts with a
 #: reference such as `.git.branch`. `not`, `{{` and `(` may come before the reference.
@@ -114,7 +114,7 @@ def _check_value(report: DocumentReport, node: MapNode, key: str, value: Node, l
     if key not in _FREE_TEXT_KEYS:
         _check_joined_items(report, key, value)
     elif misplaced_key := find_work(report, node.keys[key], value):  # free text cannot contain a command or a guard
-        _report_nested(report, misplaced_key, key, is_error=True)
+        _report_nested(report, misplaced_key, key)
         return
     if isinstance(value, ScalarNode) and key in {"run", "script", "description", "message"}:
         check_keys_in_text(report, key, value)
@@ -144,10 +144,7 @@ def _free_form_mappings(key: str, value: MapNode) -> list[MapNode]:
 
 
 def _check_free_form_mapping(report: DocumentReport, parent: str, mapping: MapNode, level: Level) -> None:
-    """Report the keys of the enclosing `level` that were accidentally indented into a mapping such as `env`.
-
-    It is an error if repository events or a guard lose their effect, and otherwise a warning.
-    """
+    """Report the keys of the enclosing `level` that were accidentally indented into a mapping such as `env`."""
     # The first entry is taken as intended, because the mapping would be empty without it.
     for name, value in list(mapping.entries.items())[1:]:
         key = mapping.keys[name]
@@ -158,11 +155,9 @@ def _check_free_form_mapping(report: DocumentReport, parent: str, mapping: MapNo
         if not _may_be_misindented(report, name, key):
             continue
         if name == "on" and _names_event(value) and level.what == "a pipeline file":
-            _report_nested(report, key, parent, is_error=True, code=MISPLACED_EVENT)
+            _report_nested(report, key, parent, code=MISPLACED_EVENT)
         elif looks_like_task or name in _SUSPECT_IN_ANY_MAPPING or parent in _VARIABLE_MAPPINGS:
-            # A plugin defines the names under `settings`, and may have a `when` of its own.
-            loses_guard = parent != "settings" and is_guard(report, name, value)
-            _report_nested(report, key, parent, is_error=loses_guard)
+            _report_nested(report, key, parent)
 
 
 def _may_be_misindented(report: DocumentReport, name: str, key: ScalarNode) -> bool:
@@ -174,9 +169,7 @@ def _may_be_misindented(report: DocumentReport, name: str, key: ScalarNode) -> b
     return source is not None and source.starts_line(key) and name.lower() not in source.references
 
 
-def _report_nested(
-    report: DocumentReport, key: ScalarNode, parent: str, *, is_error: bool, code: str = NESTED_KEY
-) -> None:
+def _report_nested(report: DocumentReport, key: ScalarNode, parent: str, *, code: str = NESTED_KEY) -> None:
     message = f"'{shortened(key.text)}' is inside '{parent}', so it is only a name there"
     hint = "indent it less" + ("; if the name is intended, put it in quotes" if parent in _FREE_FORM_KEYS else "")
     if parent == "artifacts" and key.text in {"when", "paths"}:
@@ -184,10 +177,7 @@ def _report_nested(
             "an artifact's options go under its name: artifacts: {report: {paths: report.html, when: always}};"
             f" for the task's own '{key.text}', move it out of 'artifacts'"
         )
-    if is_error:
-        report.slip(key, code, message, hint, effect="")
-    else:
-        report.warn(key, code, message, hint)
+    report.slip(key, code, message, hint, effect="")
 
 
 def _check_joined_items(report: DocumentReport, key: str, value: Node) -> None:
@@ -196,11 +186,11 @@ def _check_joined_items(report: DocumentReport, key: str, value: Node) -> None:
     The `rows` of an unquoted scalar are the lines of the file that YAML has joined. For example:
 
         - a
-          - b    # an error: the item is "a - b"
+          - b    # the item is "a - b"
         - c
-          d      # a warning: the item is "c d"
+          d      # the item is "c d"
 
-    Outside a list, only a later line with a dash is reported, as a warning.
+    Outside a list, only a later line with a dash is reported.
     """
     hint = "start each item with '- ' in the same column; if one string is intended, put it in quotes"
     items = value.items if isinstance(value, ListNode) else (value,)
@@ -209,10 +199,8 @@ def _check_joined_items(report: DocumentReport, key: str, value: Node) -> None:
             message = f"{len(item.rows)} lines of '{key}' are read as one string: {shortened(item.text)}"
             has_dash = any(row.startswith("- ") for row in item.rows[1:])  # a later line looks like an item of its own
             is_in_list = item is not value
-            if has_dash and is_in_list:
+            if has_dash or (is_in_list and key != "run"):  # `check_shell_text` handles multi-line commands
                 report.slip(item, "joined-items", message, hint, effect="")
-            elif has_dash or (is_in_list and key != "run"):  # `check_shell_text` handles multi-line commands
-                report.warn(item, "joined-items", message, hint)
 
 
 def _is_command(name: str, holder: MapNode) -> bool:

@@ -29,6 +29,14 @@ SYNTAX: Final = re.compile(r"""[;&|<>()$`\\"'\n\r]|(?<!\S)#""")
 #: would start the command or its arguments.
 SYNTAX_IN_FRONT: Final = re.compile(SYNTAX.pattern + r"|[ \t{*?]")
 _SYNTAX_IN_QUOTES: Final = {"'": re.compile("'"), '"': re.compile(r'["$`\\]')}
+#: What keeps an unquoted value from being literal text in one word: also whitespace, wildcards, a `#` or `~` that
+#: starts a word, and brace expansion.
+_ALTERS_BARE_WORD: Final = re.compile(
+    r"""[;&|<>()$`\\"'\n\r \t*?\[]|(?<![^\s;&|(])#|(?<![^\s;&|(=:])~|\{(?=[^{}]*(?:,|\.\.))"""
+)
+_ALTERS_EXPANDED_TEXT: Final = re.compile(r"[$`\\\n]")  # a line break could end a here-document
+_ALTERS_PLAIN_TEXT: Final = re.compile(r"\n")
+_ALTERS_NESTED_QUOTES: Final = re.compile(r"""['"$`\\\n]""")
 
 # Tokens that change the scanner's state.
 
@@ -74,6 +82,7 @@ _EVALUATES: Final = re.compile(
     rf"|(?:^|[\s/])(?:{_SHELLS}|{_OTHER_LANGUAGES})\s+(?:\S+\s+){{0,8}}(?:{_CODE_OPTION})\s+\S*$"  # bash -x -c CODE
     rf"""|^{_BEFORE_NAME}(?:(?:\$\w+|"")\s+)?-c\s+\S*$"""  # $SHELL -c CODE, or -c after a program that is not known
 )
+_NAMES_OTHER_LANGUAGE: Final = re.compile(rf"\b(?:{_OTHER_LANGUAGES})\s")
 _RUNS_INPUT: Final = re.compile(rf"(?:^|[\s/|])(?:ssh|{_SHELLS})\s")  # a command that executes its here-document
 _PRINTS: Final = re.compile(_BEFORE_NAME + r"(?:echo|printf)\s")
 _TAKES_PROGRAM: Final = re.compile(r"(?:^|[\s/])(?:awk|sed)\s")  # a quoted argument may be a program
@@ -88,6 +97,7 @@ _ELIDED: Final = '""'
 
 # These limits bound the work for each query.
 _COMMAND_CHARS_MAX: Final = 400  # characters examined at each end of a command
+_INNER_CODE_CHARS_MAX: Final = 2_000  # characters of the code for a second shell that are searched for quotes
 _OUTER_COMMANDS_MAX: Final = 3  # enclosing commands examined for `eval` and the like
 _ARITHMETIC_DEPTH_MAX: Final = 20  # enclosing brackets examined for `((`
 
@@ -107,6 +117,18 @@ class QuotingContext(Frozen, kw_only=False):
     trusts_quoting: bool = False
 
 
+class WordContext(Frozen, kw_only=False):
+    """What a shell does to a value at one position of a script.
+
+    `altering` matches the characters that keep the value from arriving as literal text in one word. `is_bare` is true
+    outside all quotes, where the filter `q` works. `is_parsed_again` is true in the code for a second shell.
+    """
+
+    altering: re.Pattern[str]
+    is_bare: bool = False
+    is_parsed_again: bool = False
+
+
 def script_for(words: list[str]) -> str | None:
     """Determine whether the command line `words` runs its next argument as code, as `sh -c` does.
 
@@ -119,7 +141,7 @@ def script_for(words: list[str]) -> str | None:
     command = "".join(f"{word} " for word in words)[-_COMMAND_CHARS_MAX:]
     if not _EVALUATES.search(command):
         return None
-    return _UNKNOWN_QUOTING if re.search(rf"\b(?:{_OTHER_LANGUAGES})\s", command) else ""
+    return _UNKNOWN_QUOTING if _NAMES_OTHER_LANGUAGE.search(command) else ""
 
 
 class ShellReader:
@@ -160,6 +182,36 @@ class ShellReader:
             return QuotingContext(syntax, unquoted)
         return QuotingContext(unquoted, unquoted, trusts_quoting=True)
 
+    def word_place_at(self, offset: int) -> WordContext:
+        """Return what the shell does to a value at `offset` in the script."""
+        self._scan_to(offset)
+        opener = self._opener()
+        if self._is_parsed_again(offset):
+            is_protected = self._is_in_inner_quotes(offset)
+            return WordContext(_ALTERS_NESTED_QUOTES if is_protected else _ALTERS_BARE_WORD, is_parsed_again=True)
+        if self._at > offset:  # it is in a comment or a here-document, or is escaped
+            is_expanded = any(offset in text for text in self._expanded)
+            is_escaped = self._script.endswith("\\", 0, offset)
+            in_text = _ALTERS_EXPANDED_TEXT if is_expanded else _ALTERS_PLAIN_TEXT
+            return WordContext(_ALTERS_BARE_WORD if is_escaped else in_text)
+        if opener == "${" or self._is_in_arithmetic() or self._has_unusual_quoting(offset):
+            return WordContext(_ALTERS_BARE_WORD, is_parsed_again=True)  # the rules are uncertain here
+        if opener in _SYNTAX_IN_QUOTES:
+            return WordContext(_SYNTAX_IN_QUOTES[opener])
+        return WordContext(_ALTERS_BARE_WORD, is_bare=True)
+
+    def is_unquoted_at(self, offset: int) -> bool:
+        """Return whether `offset` is outside all quotes, comments and here-documents."""
+        self._scan_to(offset)
+        return self._at == offset and self._opener() not in _TOKEN_INSIDE
+
+    def quotes_twice_at(self, offset: int) -> bool:
+        """Return whether `offset` is inside quotes, and no second shell would read further quotes there."""
+        self._scan_to(offset)
+        if self._at != offset or self._opener() not in _SYNTAX_IN_QUOTES:
+            return False
+        return self._opener() == "'" or not self._is_parsed_again(offset)
+
     def starts_command(self, offset: int) -> bool:
         """Return whether the line at `offset` starts a command, outside all quotes, brackets and here-documents."""
         self._scan_to(offset)
@@ -190,6 +242,30 @@ class ShellReader:
         """Return whether the current command, or one around it, runs the current word as code."""
         outer_commands = [opening.command_before for opening in self._open[-_OUTER_COMMANDS_MAX:]]
         return any(_EVALUATES.search(command) for command in (self._command, *outer_commands))
+
+    def _is_parsed_again(self, offset: int) -> bool:
+        """Return whether a second shell reads the text at `offset` as code."""
+        if self._at > offset:
+            return self._skipped_code
+        is_shell_code = self._is_evaluated() and not _NAMES_OTHER_LANGUAGE.search(self._command)
+        return is_shell_code or self._is_piped_into_shell(offset)
+
+    def _is_in_inner_quotes(self, offset: int) -> bool:
+        """Return whether a second shell finds `offset` inside quotes, as in `ssh host "rm 'VALUE'"`."""
+        if self._at > offset:
+            start = max(self._script.rfind(character, 0, offset) for character in "\n`") + 1
+        elif self._opener() in _SYNTAX_IN_QUOTES:
+            start = self._open[-1].offset
+        else:
+            return False
+        if offset - start > _INNER_CODE_CHARS_MAX:
+            return False
+        code = self._script[start:offset]
+        if self._opener() == '"':
+            code = code.replace('\\"', '"')
+        inner = ShellReader(code)
+        inner._scan_to(len(code))
+        return inner._opener() in _SYNTAX_IN_QUOTES
 
     def _is_piped_into_shell(self, offset: int) -> bool:
         """Return whether the current command prints its arguments and may be piped into a shell after `offset`."""

@@ -6,9 +6,7 @@
 4. A colon or a space is missing, as in `{when:false}`.
 5. It is a misspelling, such as `neds`.
 
-Most of these are probable mistakes, with the severity "slip": an error on submission, because the pipeline would not
-run as intended, but a warning in a file that is already stored. A *note* is a key that the author probably wrote as
-documentation, and gets only a warning.
+Every unknown key is an error, except in a file that is already stored; see `DocumentReport.slip`.
 
 `homes` tells where each known key belongs. `home.level` is the first of file, task and step that accepts it. The keys
 of case 2 also have `home.only`, which names all such levels, as in "a task or a step".
@@ -21,7 +19,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import Final, Literal
+from typing import Final
 
 from pistage.core.definition.document.declaration import Level
 from pistage.core.definition.document.findings import KeyHome
@@ -45,10 +43,8 @@ WORK: Final = frozenset(
 )
 #: Keys that decide whether and when a task or step runs.
 GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "retires", "paths", "changed"})
-#: Known keys that are probably notes when they appear at another level.
+#: Known keys that are also common names of notes, so that a hint suggests `x-` instead of another level.
 _NOTES_AT_OTHER_LEVELS: Final = frozenset({"name", "description", "todo", "language", "file", "from", "call"})
-#: Known keys that resemble common notes, such as `TODO` and `built`.
-_KEYS_RESEMBLING_NOTES: Final = frozenset({"todo", "build", "publish", "docker", "wait", "call"})
 
 #: Matches a key that YAML joined to its value, as in `{when:false}` and `{needs build}`. The form with a space is
 #: limited to `when` and `needs`, since other words may start a free-text note.
@@ -65,22 +61,16 @@ _NAMES_IN_JSON: Final[Mapping[str, str]] = {
     "may_fail": "mayFail",
 }
 
-_Severity = Literal["error", "slip", "warning"]
-
 
 class UnknownKey(Frozen, kw_only=False):
-    """The diagnostic for an unknown key in a pipeline file.
-
-    The severity `slip` marks a probable mistake. It is an error when a file is submitted, and a warning in a stored
-    file or an action.
-    """
+    """The diagnostic for an unknown key in a pipeline file."""
 
     code: str
     message: str
     hint: str
-    severity: Literal["error", "slip", "warning"] = "slip"
+    was_never_accepted: bool = False  # it is an error even in a stored file
+    is_unexplained: bool = False  # nothing shows what was meant, so the key's value may give a better hint
     called: str = ""  # Pistage's name for the key, if it comes from another tool
-    holds_value: bool = False  # a known key and its value were parsed as a single key
 
 
 class _Advice(Frozen, kw_only=False):
@@ -101,7 +91,8 @@ def explain_unknown_key(
     """
     homes = homes or {}
     if key in UNSUPPORTED_KEYS:
-        return UnknownKey("not-yet", f"'{key}' is not supported yet", _ADVICE[normalize_key(key)].hint, "error")
+        hint = _ADVICE[normalize_key(key)].hint
+        return UnknownKey("not-yet", f"'{key}' is not supported yet", hint, was_never_accepted=True)
     home = homes.get(key)
     if home is not None and home.only:  # a known key that is valid only at other levels
         return _misplaced_key(key, home, level, value)
@@ -147,16 +138,9 @@ def _misplaced_key(key: str, home: KeyHome, level: Level, value: str) -> Unknown
     else:
         hint = "move it there"
     message = f"'{key}' has no effect in {level.what}: it belongs to {home.only}"
-    return UnknownKey("misplaced-key", message, hint, _severity_if_misplaced(key, home, level, value))
-
-
-def _severity_if_misplaced(key: str, home: KeyHome, level: Level, value: str) -> _Severity:
-    if key == "docker":
-        # This is never an "error": releases without this key stored files that have it, and those must keep working.
-        return "slip" if level.has_work else "warning"
-    if key == "wait":  # it may be a note, so judge it by its value, like a misspelling of `wait`
-        return _severity_of_misspelling(key, value)
-    return "warning" if home.is_minor else "error"  # `is_minor` marks the keys that are harmless if misplaced
+    # Releases without `docker` and `wait` have stored files that use these names elsewhere.
+    may_be_stored = home.is_minor or key in {"docker", "wait"}
+    return UnknownKey("misplaced-key", message, hint, was_never_accepted=not may_be_stored)
 
 
 def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
@@ -185,7 +169,7 @@ def _mistyped_punctuation(key: str, level: Level) -> UnknownKey | None:
     head = (joined["colon"] or joined["blank"]) if joined else None
     if head in level.keys:
         message = f"'{shortened(key)}' is read as one key, which is not recognized in {level.what}"
-        return UnknownKey("unknown-key", message, f"write '{head}: ', with its colon and a space", holds_value=True)
+        return UnknownKey("unknown-key", message, f"write '{head}: ', with its colon and a space")
     if key in {"<", "<<<", ">>"}:
         return UnknownKey("unknown-key", f"the key '{key}' is not recognized in {level.what}", "did you mean '<<'?")
     return None
@@ -200,20 +184,20 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
     if key.startswith("."):
         hint = f"call it 'x-{shortened(key[1:])}', give it an anchor, and merge it with <<: *NAME"
-        return UnknownKey("unknown-key", f"{unrecognized} and is ignored", hint, "warning")
+        return UnknownKey("unknown-key", unrecognized, hint)
     note = _NOTES.get(normalize_key(key))
     if level.has_work and note is not None:
-        return UnknownKey("unknown-key", f"{unrecognized} and is ignored", note, "warning")
+        return UnknownKey("unknown-key", unrecognized, f"remove it; {note}", is_unexplained=True)
 
     near = closest_match(key, sorted(level.keys))
     if near is not None:
-        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?", _severity_of_misspelling(near, value))
+        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?")
 
     keys_of_other_levels = [name for name, home in homes.items() if home.only]
     near = closest_match(key, keys_of_other_levels)
     if near is not None:
         hint = f"did you mean '{near}'? it belongs to {homes[near].only}"
-        return UnknownKey("unknown-key", unrecognized, hint, _severity_of_misspelling(near, value))
+        return UnknownKey("unknown-key", unrecognized, hint)
 
     near = closest_match(key, _LONG_FOREIGN_NAMES) if level.has_work else None
     advice = _advice_for(near, level, value) if near else None
@@ -222,28 +206,13 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
     return _unexplained_key(key, level, value, homes)
 
 
-def _severity_of_misspelling(known: str, value: str) -> _Severity:
-    """Return the severity for a key that resembles the key `known`.
-
-    It is only a warning if the key may be a note, as `built: 2024` is although it resembles `build`. But a key such as
-    `wiat: {runs: …}` is clearly meant as `wait`, because its value has `runs`.
-    """
-    if known == "wait" and _is_mapping_with("runs", value):
-        return "slip"
-    return "warning" if known in _KEYS_RESEMBLING_NOTES else "slip"
-
-
 def _is_mapping_with(key: str, value: str) -> bool:
     """Return whether the summary `value` (see `explain_unknown_key`) describes a mapping that has `key`."""
     return value.startswith("{") and key in value[1:].split()
 
 
 def _unexplained_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHome]) -> UnknownKey:
-    """Return the diagnostic for an unknown key that no other explanation fits.
-
-    `level` is the kind of mapping that contains the key: a file, a task or a step. A key that appears to belong in
-    another kind of mapping is reported as a probable mistake. Any other key gets only a warning.
-    """
+    """Return the diagnostic for an unknown key that no other explanation fits."""
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
     home = homes.get(key, KeyHome())
     may_be_note = home.is_minor or key in _NOTES_AT_OTHER_LEVELS
@@ -257,7 +226,7 @@ def _unexplained_key(key: str, level: Level, value: str, homes: Mapping[str, Key
     near = key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "retires", "needs"))
     if near:
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
-    return UnknownKey("unknown-key", f"{unrecognized} and is ignored", hint_of_valid_keys(key, level), "warning")
+    return UnknownKey("unknown-key", unrecognized, hint_of_valid_keys(key, level), is_unexplained=True)
 
 
 def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
@@ -280,9 +249,7 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
         message = f"'{shortened(key)}' is called '{equivalent}' here"
         if where != level.what:
             message = f"{message}, and belongs to {where}"
-    # At the top level, these keys are often just the author's metadata rather than agent labels or files, so only warn.
-    is_note = level.what == "a pipeline file" and normalize_key(key) in {"tags", "labels", "files", "reports"}
-    return UnknownKey(code, message, hint, "warning" if is_note else "slip", called=equivalent)
+    return UnknownKey(code, message, hint, called=equivalent)
 
 
 def _level_of_equivalent(equivalent: str, level: Level, homes: Mapping[str, KeyHome]) -> str | None:
@@ -435,7 +402,7 @@ _FOREIGN_KEYS: Final = (
     ("approve", "approval approvals manual block", WAIT_FOR_APPROVAL),
 )
 _ADVICE: Final = _rows(*_FOREIGN_KEYS)
-#: Keys of other tools that can be ignored without changing the run, each with a hint.
+#: Keys of other tools that have no equivalent key, each with a hint.
 _NOTES: Final[Mapping[str, str]] = {
     normalize_key(name): why
     for names, why in (
@@ -446,8 +413,8 @@ _NOTES: Final[Mapping[str, str]] = {
         ("defaults default", "top-level keys such as 'env' and 'image' apply to all steps"),
         ("stdout stderr log_dir", "pistage logs shows the logs of steps"),
         ("hist_retention_days log_retention_days", "pistage retention set controls how long logs are retained"),
-        ("version kind", "it can be left out"),
-        ("type", "it can be left out; instead of type: approval, write approve: true"),
+        ("version kind", "custom keys start with 'x-'"),
+        ("type", "instead of type: approval, write approve: true"),
         ("display_name", "use 'name' to name a step"),
     )
     for name in names.split()

@@ -249,14 +249,15 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
 
 
 def _read_required(report: DocumentReport, node: MapNode, label: str) -> bool:
-    """Read the boolean `required` of an input, and warn if a default makes it pointless."""
+    """Read the boolean `required` of an input, and report it if a default makes it pointless."""
     is_required = boolean_field(report, node.get("required"), f"{label}.required")
     if is_required and node.get("default") is not None:
-        report.warn(
+        report.slip(
             node.keys["required"],
-            "no-effect",
+            "conflicting-keys",
             f"{label} is 'required', but its default makes it optional",
             "remove one of them",
+            effect="",
         )
     return is_required
 
@@ -451,11 +452,12 @@ def _default(report: DocumentReport, node: Node | None, domain: InputDomain, lab
         return None
     for scalar in walk_nodes(node):
         if isinstance(scalar, ScalarNode) and scalar.kind is ScalarKind.TEXT and is_template(scalar.text):
-            report.warn(
+            report.slip(
                 scalar,
                 "literal-template",
                 f"{label}.default is used literally: the template in it is not rendered",
                 "define computed values in 'with', where templates can use the inputs",
+                effect="",
             )
     value, faults = convert_input_value(domain, value_of(node), f"{label}.default")
     for fault in faults:

@@ -14,8 +14,8 @@ A key's "reader" is the function that parses its value, `KeySpec.read`. A "setti
 configures tasks or steps, which inherit it. `timeout` is one. A key that sets a field of the whole plan is not.
 
 `level_of` builds a level from its name in messages and its keys. If two keys have the same name, the later one wins.
-`has_work` marks a level that contains commands, as all levels here do. An unknown key there can be an error instead of
-a warning. `is_pipeline` marks a level of pipeline JSON, so that hints use that dialect's names.
+`has_work` marks a level that contains commands, as all levels here do. Other tools' keys get advice only
+there. `is_pipeline` marks a level of pipeline JSON, so that hints use that dialect's names.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ OF_PLAN: Final[Mapping[str, tuple[KeySpec, ...]]] = {
 #:
 #: - `level` names the first of file, task and step that accepts the key.
 #: - `only` describes all its levels, as in "a task or a step". If it is set, the key is misplaced anywhere else.
-#: - `is_minor` makes a misplaced key a warning instead of an error.
+#: - `is_minor` lets a stored file keep running with the key in the wrong place.
 HOMES: Final[Mapping[str, KeyHome]] = {
     key.name: KeyHome(
         level=next((level.what for level in (DEFINITION, GROUP, STEP) if key.name in level.keys), None),

@@ -10,7 +10,7 @@ A `KeySpec` starts with the key's name, its help, its JSON Schema and the levels
 - `sets`: the class and field that receive the reader's result. By default, it goes to `SharedSettings`.
 - `reaches_in=False`: the key cannot change what a step's commands do. A caller can therefore set it without costing an
   action its bound secrets.
-- `home`: where the key belongs, for the message about a misplaced key. With `is_minor`, that message is only a warning.
+- `home`: where the key belongs, for the message about a misplaced key. With `is_minor`, a stored file keeps running.
 - `json_name` and `spellings`: the key's name in pipeline JSON, and other accepted names.
 - `more`, `default`, `default_text` and `example`: documentation only. `more` follows the help in the manual.
 """

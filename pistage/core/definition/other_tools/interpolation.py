@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from pistage.core.definition.document.findings import GITHUB_EXPRESSION, PORTING_FINDINGS_MAX, DocumentReport
+from pistage.core.definition.document.findings import PORTING_FINDINGS_MAX, DocumentReport
 from pistage.core.definition.document.foreign_expressions import EXPRESSION, translated
 from pistage.core.definition.document.shell_contexts import ShellReader
 from pistage.core.definition.other_tools.documents import OtherTool
@@ -38,6 +38,8 @@ from pistage.value import replace
 _VARIABLE: Final = re.compile(
     r"(?:\$\{?|\benviron(?:\.get)?[\[(][\"']|\bgetenv\([\"']|\bprocess\.env\.)([A-Z][A-Z0-9_]*)\b"
 )
+#: Captures a variable whose absence a script handles: `${X:-default}` in group 1, and `-z "$X"` in group 2.
+_OPTIONAL_VARIABLE: Final = re.compile(r'\$\{(\w+):?[-+=?]|-[nz] "?\$\{?(\w+)')
 #: Captures an uppercase variable that a script sets: `for X` or `read X` in group 1, and `X=` in group 2.
 _ASSIGNED: Final = re.compile(r"\b(?:for|read) +([A-Z][A-Z0-9_]*)\b|\b([A-Z][A-Z0-9_]*)=")
 #: Captures the name of `${name}` or `${name:-default}` in group 1, and of `$NAME` in group 2. Skips the escape `$$`.
@@ -67,6 +69,8 @@ _GITHUB_NAME: Final = re.compile(
     r"|(?i:hashFiles|toJSON|fromJSON)\()"
 )
 _FOREIGN_NAME: Final = "foreign-name"
+#: Keys whose strings go to an action or a plugin, which may expand the variables in them.
+_PASSED_ON: Final = frozenset({"with", "settings"})
 #: Matches Woodpecker's escaped forms `$${name}`, `$$NAME` and `$$(`.
 _WOODPECKER_ESCAPE: Final = re.compile(r"\$\$(?:\{\w+\}|[A-Z][A-Z0-9_]+\b|\()")
 #: Matches syntax that /bin/sh lacks: `[[`, `source`, `pipefail`, `<<<`, `&>`, arrays, and expansions such as `${x:1}`,
@@ -79,14 +83,14 @@ _BASH_SYNTAX: Final = re.compile(
 class _Mistake(NamedTuple):
     message: str
     hint: str
-    is_certain: bool = True  # false for a guess, which is never reported as an error
+    is_certain: bool = True  # false if the text may be intended, which makes it a warning
 
 
 def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = None) -> None:
     """Report strings in a file that rely on another CI tool's variable expansion, such as `${NAME}`.
 
-    If the file was written for the CI tool `tool`, definite problems are errors and guesses are warnings. If `tool` is
-    None, the file is a Pistage pipeline file, and all problems are warnings, except as `check_expressions` describes.
+    `tool` is the CI tool that the file was written for, or None for a Pistage pipeline file. Definite problems are
+    errors, and guesses are warnings.
     """
     place = place_of_root(root, tool)
     if tool is not None:
@@ -94,14 +98,16 @@ def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = 
     else:
         check_expressions(root, report)
     for node, mistake in islice(_mistakes_in(root, place), PORTING_FINDINGS_MAX):
-        if tool is not None and mistake.is_certain:
-            report.error(node, _FOREIGN_NAME, mistake.message, mistake.hint)
-        else:
+        if not mistake.is_certain:
             report.warn(node, _FOREIGN_NAME, mistake.message, mistake.hint)
+        elif tool is None:
+            report.slip(node, _FOREIGN_NAME, mistake.message, mistake.hint, effect="")
+        else:
+            report.error(node, _FOREIGN_NAME, mistake.message, mistake.hint)
 
 
 def check_expressions(root: MapNode, report: DocumentReport) -> None:
-    """Warn of each `${{ … }}` in a Pistage file that is certainly a mistake. A strict project rejects such a file.
+    """Report each `${{ … }}` in a Pistage file that is certainly a mistake.
 
     Pistage renders the `{{ … }}` and leaves the `$` in the string. That is certainly a mistake in two cases:
 
@@ -114,7 +120,7 @@ def check_expressions(root: MapNode, report: DocumentReport) -> None:
         text = _RAW.sub("", node.text)
         for written, source in _certainly_wrong_expressions(text, place).items():
             if mistake := _mistake_in_expression(written, source, text, place):
-                report.warn(node, GITHUB_EXPRESSION, mistake.message, mistake.hint)
+                report.slip(node, "github-expression", mistake.message, mistake.hint, effect="")
 
 
 def _mistakes_in(root: MapNode, root_place: StringPlace) -> Iterator[tuple[ScalarNode, _Mistake]]:
@@ -144,7 +150,7 @@ def _check_github_expressions(text: str, place: StringPlace) -> Iterator[_Mistak
     sources = {found[0]: found[1].strip() for found in EXPRESSION.finditer(text)}
     for written, source in sources.items():
         if written not in reported and (mistake := _mistake_in_expression(written, source, text, place)):
-            yield mistake
+            yield mistake._replace(is_certain=place.tool is not None)
 
 
 def _certainly_wrong_expressions(text: str, place: StringPlace) -> dict[str, str]:
@@ -246,7 +252,18 @@ def _check_predefined_variables(text: str, place: StringPlace) -> Iterator[_Mist
             continue
         if hint := hint_for_variable(name, is_literal=is_literal):
             effect = "stays in the string" if is_literal else "is not set"
-            yield _Mistake(f"${name} is a variable of other tools, and {effect} here", hint)
+            is_certain = place.tool is not None or _depends_on(name, text, place)
+            yield _Mistake(f"${name} is a variable of other tools, and {effect} here", hint, is_certain)
+
+
+def _depends_on(name: str, text: str, place: StringPlace) -> bool:
+    """Return whether a string of a Pistage file needs a value for a variable, instead of allowing for its absence."""
+    if place.use is StringUse.LITERAL:
+        return place.has_templates and place.section not in _PASSED_ON
+    if place.section != "run" or any(name in found.groups() for found in _OPTIONAL_VARIABLE.finditer(text)):
+        return False
+    shell = ShellReader(text)
+    return any(found[1] == name and shell.expands_at(found.start()) for found in _VARIABLE.finditer(text))
 
 
 def _is_emulated(name: str, place: StringPlace) -> bool:
@@ -279,7 +296,8 @@ def _check_references(text: str, place: StringPlace) -> Iterator[_Mistake]:
             hint = f"write the value literally, or make it a parameter: {{{{ .{name} }}}}; or build it in the script"
         if place.tool is None:
             hint += ". If that is intended, write {{ '$' }} for its '$'"
-        yield _Mistake(f"'{shortened(written, 40)}' stays in the string: no shell reads '{place.section}'", hint)
+        message = f"'{shortened(written, 40)}' stays in the string: no shell reads '{place.section}'"
+        yield _Mistake(message, hint, is_certain=place.tool is not None or place.section not in _PASSED_ON)
 
 
 def _is_reference_allowed(place: StringPlace) -> bool:
@@ -328,9 +346,10 @@ def _assigned_in(text: str) -> set[str]:
 
 def _check_tool_syntax(text: str, place: StringPlace) -> Iterator[_Mistake]:
     """Report each syntax in `text` that means something else in one particular tool."""
+    is_certain = place.tool is not None or place.section != "script"  # a script cannot mark text with {% raw %}
     for pattern, what, hint in _TOOL_SYNTAX:
         if found := re.search(pattern, text):
-            yield _Mistake(f"'{shortened(found[0])}' is {what}, and is not supported here", hint)
+            yield _Mistake(f"'{shortened(found[0])}' is {what}, and is not supported here", hint, is_certain)
     if place.tool is OtherTool.WOODPECKER and (found := _WOODPECKER_ESCAPE.search(text)):
         yield _Mistake(f"'{found[0]}' keeps both '$' here", "write '$' instead of '$$'")
     if place.tool is OtherTool.DAGU and place.use is StringUse.LITERAL and "`" in text:

@@ -12,7 +12,7 @@ from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.levels import OF_WHOLE_RUNS
 from pistage.core.definition.planner.joined_pipelines import JoinedPipelines
-from pistage.core.definition.readers.matrix import merged_items, names_in_matrix
+from pistage.core.definition.readers.matrix import names_in_matrix
 from pistage.core.definition.repository.remote_files import is_commit_id
 from pistage.core.definition.source.parsing import Definition, TaskSource
 from pistage.core.definition.templates.rendering import Renderer
@@ -20,7 +20,6 @@ from pistage.core.definition.templates.runtime_expressions import MATRIX
 from pistage.core.definition.templates.template import is_template
 from pistage.core.plans.calls import tasks_within
 from pistage.core.plans.plan import Task
-from pistage.core.plans.runtime_expressions import Matrix
 from pistage.core.values.nodes import ScalarNode, shortened, walk_nodes
 from pistage.core.values.parameters import loads
 
@@ -49,21 +48,16 @@ def check_may_fail(report: DocumentReport, source: TaskSource, tasks: Sequence[T
 
 
 def check_matrix_is_passed(report: DocumentReport, source: TaskSource, renderer: Renderer) -> None:
-    """Warn about a matrix whose items would all be equal, because a called pipeline does not see `.matrix`."""
+    """Report a matrix whose items would all be equal, because a called pipeline does not see `.matrix`."""
     assert source.call is not None and source.matrix is not None, "the task is a call with a matrix"
     nodes = walk_nodes(source.call.with_) if source.call.with_ else ()
     templates = [node.text for node in nodes if isinstance(node, ScalarNode) and is_template(node.text)]
     names = sorted(names_in_matrix(source.matrix))
-    if names and not any(MATRIX in renderer.names_in(text) for text in templates):
+    # With `files`, each item can get the artifact of the job that has its values.
+    if names and source.files is None and not any(MATRIX in renderer.names_in(text) for text in templates):
         message = "this call passes no value of its matrix, so all of its items do the same"
         passed = ", ".join(f"{name}: '{{{{ .matrix.{name} }}}}'" for name in names)
-        report.warn(source.matrix, "unused-matrix", message, f"add with: {{{passed}}}")
-
-
-def check_items_differ(report: DocumentReport, source: TaskSource, matrix: Matrix) -> None:
-    """Warn about items of the matrix that are merged into one."""
-    for message in merged_items(matrix, late={}):
-        report.warn(source.node, "merged-items", message, "add a field that tells them apart, such as an id")
+        report.slip(source.matrix, "unused-matrix", message, f"add with: {{{passed}}}", effect="")
 
 
 def check_template_item(

@@ -113,8 +113,6 @@ class CallPlanner(Frozen, kw_only=False):
         # The calling task starts as a copy of the first item, which has the same exports.
         if not late_lists and count <= limits.PLANNED_ITEMS_MAX:
             # Plan every item now. Each evaluates its own conditions, so the calling task has no late values.
-            if matrix and combinations:
-                call_checks.check_items_differ(call.report, call.source, matrix)
             inner_tasks = self._plan_items(call, combinations)
             draft = replace(inner_tasks[0], late=(), skip_reason=_common_skip(inner_tasks, call.name))
         else:

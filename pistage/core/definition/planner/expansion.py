@@ -64,6 +64,7 @@ from pistage.core.definition.source.parsing import Definition, StepSource, TaskS
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import MATRIX, RuntimeNames, RuntimeString
 from pistage.core.definition.templates.scope import Scope, ScopedParameter, ValueSupplier
+from pistage.core.definition.templates.secret_values import SecretText
 from pistage.core.definition.templates.taint import mark_tainted
 from pistage.core.definition.templates.template import has_template
 from pistage.core.definition.templates.untrusted_inputs import MESSAGE_INPUTS
@@ -533,9 +534,7 @@ class Expander(Mutable, kw_only=False):
         `CallPlanner` removes that mark afterwards.
         """
         binding = self.renderer.entries(step.with_, scope, use.definition.report, origin, is_binding=True)
-        # The step is in the submitted file (`chain` is empty), or in a repository's file that `call` added to the run.
-        is_in_own_file = use.is_root and (use.is_file or not use.chain)
-        return self._mark_untrusted(binding, step.with_) if is_in_own_file else binding
+        return self._mark_untrusted(binding, step.with_, use)
 
     def scope_of_callee(
         self,
@@ -569,18 +568,28 @@ class Expander(Mutable, kw_only=False):
         return self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
 
     def _mark_untrusted(
-        self, binding: Mapping[str, ScopedParameter], with_: MapNode | None
+        self, binding: Mapping[str, ScopedParameter], with_: MapNode | None, use: CallSite
     ) -> dict[str, ScopedParameter]:
-        """Mark the values that the root file passes to an action as untrusted.
+        """Mark the values that a file passes to its callee, for whose scripts they come from outside.
 
-        If the root file is a registered action that an admin has accepted, its values without templates stay trusted.
+        Only those of the run's own file can expose the callee's secrets. If that file is a registered action that an
+        admin has accepted, its values without templates cannot.
         """
-        written = with_.entries if with_ is not None and self.library.is_root_accepted() else {}
+        # The step is in the submitted file (`chain` is empty), or in a repository's file that `call` added to the run.
+        is_in_own_file = use.is_root and (use.is_file or not use.chain)
+        is_accepted = is_in_own_file and with_ is not None and self.library.is_root_accepted()
+        written = with_.entries if with_ is not None and is_accepted else {}
         constants = {key for key, item in written.items() if not has_template(item)}
-        return {
-            key: entry if key in constants else mark_tainted(key, entry, ValueSupplier.CALLER)
-            for key, entry in binding.items()
-        }
+        is_stored = use.definition.report.keeps_running
+        marked = {}
+        for key, entry in binding.items():
+            giver = ValueSupplier.CALLER if is_in_own_file and key not in constants else ValueSupplier.TRUSTED
+            # With `q` or `raw` in its `with`, the caller has said how the shell is to read the value.
+            is_decided = with_ is not None and self.renderer.has_shell_filter(with_.entries[key])
+            # These values are refused in a script whatever their text is.
+            has_own_rule = entry.is_free_text or isinstance(entry.value, RuntimeString | SecretText)
+            marked[key] = mark_tainted(key, entry, giver, may_be_code=is_decided or has_own_rule, is_stored=is_stored)
+        return marked
 
     def _used_by(self, name: str, action: Definition) -> UsedParameters:
         """Return the parameters that an action reads. Each action is analyzed once."""

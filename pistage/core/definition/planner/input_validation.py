@@ -385,6 +385,9 @@ def _with_narrowed_taint(entry: ScopedParameter, declared: Input) -> ScopedParam
     is_chosen_by_author = entry.value == declared.default or domain.options
     if is_chosen_by_author:
         return replace(entry, foreign=())
+    if not isinstance(entry.value, str):  # a string such as "x, y" may have become a list, without its separators
+        items = tuple(texts_in(entry.value))
+        entry = replace(entry, foreign=tuple(replace(text, items=items, has_syntax=True) for text in entry.foreign))
     if _takes_any_text(declared):
         return entry
     return replace(entry, foreign=tuple(replace(text, is_restricted=True) for text in entry.foreign))

@@ -69,9 +69,9 @@ def _check_keys_that_need_own_task(group: TaskSource, report: DocumentReport, at
         report.error(at, "nested-files", message, USE_CALL)
     if group.wait is not None:
         message = f"the action '{name}' has 'wait', which has no effect on a step"
-        # A wait for other runs or for a probe is essential. A plain delay before some steps is not, so it only warns.
+        # A wait for other runs or for a probe is essential. A stored file may lose a plain delay before steps.
         waits_for_condition = has_key(group.wait, "runs") or has_key(group.wait, "every")
-        add_finding = report.warn if group.steps and not waits_for_condition else report.error
+        add_finding = report.slip if group.steps and not waits_for_condition else report.error
         add_finding(at, "nested-wait", message, "use 'call' instead of 'dep'")
     if group.split is not None:
         message = f"the action '{name}' has 'split', which has no effect when it is called from a task"

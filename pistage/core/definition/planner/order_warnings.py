@@ -56,7 +56,7 @@ def _is_own_key(key: str, value: Node | None, groups: set[str], *, is_variable: 
 
 
 def check_when_has_needs(definition: Definition, tasks: Sequence[Task]) -> None:
-    """Warn about tasks with `when: failure` or `when: always` but no `needs`, since they wait for no other task."""
+    """Report tasks with `when: failure` or `when: always` but no `needs`, since they wait for no other task."""
     if len(tasks) == 1:
         return
     needed = {name for task in tasks for name in task.needs}
@@ -68,4 +68,4 @@ def check_when_has_needs(definition: Definition, tasks: Sequence[Task]) -> None:
         if group.when is not None and waits_in_vain:
             effect = "never runs" if when is When.FAILURE else "starts immediately, in parallel with the others"
             message = f"'{group.name}' has 'when: {when}' and needs no other task, so it {effect}"
-            definition.report.warn(group.when, "no-effect", message, "list the tasks to wait for in 'needs'")
+            definition.report.slip(group.when, "no-effect", message, "list the tasks to wait for in 'needs'", effect="")

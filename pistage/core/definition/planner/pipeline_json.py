@@ -30,9 +30,7 @@ from pistage.core.definition.document.fields import (
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.misplaced_work import find_work
 from pistage.core.definition.document.names import normalised_reference
-from pistage.core.definition.document.unknown_keys import GUARDS, WORK
 from pistage.core.definition.inputs import inputs_field
 from pistage.core.definition.keys.levels import JSON_STEP, JSON_TASK, PIPELINE, PIPELINE_SPELLINGS, SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings, without
@@ -71,7 +69,6 @@ from pistage.core.plans.plan import RETRIED_DEFAULT, RegistryAuth, SequenceBlock
 from pistage.core.plans.runtime_expressions import LateValue, Matrix, Output
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.core.values.text import strip_invisible
-from pistage.errors import closest_match
 from pistage.value import Frozen, replace
 
 NAMELESS: Final = "pipeline"
@@ -440,12 +437,7 @@ def _read_auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None
     for key, item in node.entries.items():
         name = key.replace("_", "").lower()
         if name not in values:
-            # A "slip" is a probable mistake, and is an error in a new file. Any other unknown key is only a warning.
-            # The key is a slip if it belongs to a step (such as `run` or `when`), if it is a misspelling of a valid
-            # key, or if its value contains a key of a step.
-            is_slip = name in WORK | GUARDS or closest_match(name, values) or find_work(report, node.keys[key], item)
-            add_finding = report.slip if is_slip else report.warn
-            add_finding(
+            report.slip(
                 node,
                 "unknown-key",
                 "a key of authConfig is not recognized",

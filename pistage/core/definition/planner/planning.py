@@ -3,7 +3,7 @@
 Both configure and run a `PlanningPass`. `build_plan` then restricts the plan's secrets, and leaves out the fields that
 older masters cannot read. `lint_pipeline` runs up to two more passes, with sample values.
 
-- A "slip" is a probable mistake, such as a misspelled key. It is an error in a new file, and a warning in a stored one.
+- A "slip" is a line that does not do what it says. It is an error in a new file, and a warning in a stored one.
 - A `todo` is a key that marks what `pistage import` could not convert. It makes its task fail.
 - A request for a secret is "exposed" if the user who starts the run could read the value. The masters deny such a
   request any secret that is restricted to a registered action.
@@ -62,6 +62,7 @@ class PlanningResult(Frozen):
     has_optional_secrets: bool = False  # the plan depends on which secrets exist
     has_unchanged_tasks: bool = False  # `changed` skips tasks
     action_uses: tuple[ActionUse, ...] = ()  # the steps that each `dep` and `call` has become
+    forgiven: tuple[Finding, ...] = ()  # the warnings that would be errors if the file or the value were not stored
 
 
 class Lint(Frozen):
@@ -87,6 +88,8 @@ class Lint(Frozen):
     afters: tuple[After, ...] = ()
     events: Events | None = None
     conditions: tuple[ScalarNode, ...] = ()  # the values of `when` in the file itself
+    forgiven: tuple[Finding, ...] = ()  # as in `PlanningResult`
+    draft: Plan | None = None  # the plan, with placeholders for what is unknown; None after an error
 
     @property
     def errors(self) -> tuple[Finding, ...]:
@@ -122,21 +125,20 @@ def build_plan(
     marks_computed_lists: bool = False,  # record which matrix lists a template or `exclude` may shrink (version 8)
     upstream: Mapping[str, Value] | None = None,  # the value of `.after`, for a run that an `after` trigger starts
     foreign: Collection[str] = (),  # the parameters that come from a webhook payload or a user with the runner role
+    is_foreign_of_editor: bool = False,  # an editor gave them: they are plain data, but `raw` accepts them
     parse: TreeReader = read_tree,  # turns YAML text into a tree, and may cache it
     scheduled: ScheduledTime | None = None,  # the run's logical date
     now_ms: int = 0,  # serves as the logical date if `scheduled` is None
-    rejects_unknown_keys: bool = False,  # ignored keys count as slips, as in a strict project
     check_import: ImportCheck = suggest_import,  # reports on a GitHub or GitLab file; see `importers.diagnostics`
 ) -> PlanningResult:
     """Plan a pipeline file. Raise PistageError `invalid`, with all diagnostics in its details, if it has errors.
 
-    With a `commit`, `text` is its file `commit.git.file`, and slips are always errors. The plan gets the Git context
-    and its tasks get a checkout. The event is not matched against `on`.
+    With a `commit`, `text` is its file `commit.git.file`, and slips are errors outside `exempt_files`. The plan gets
+    the Git context and its tasks get a checkout. The event is not matched against `on`.
 
     Using a `foreign` parameter as code is an error. With a `commit`, so is any use that could select code.
     """
-    forgives_slips = (is_stored or is_unattended) and commit is None
-    lint_report = LintReport(is_stored=forgives_slips, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
+    lint_report = _report_for(commit, is_stored=is_stored or is_unattended)
     planner = PlanningPass(lint_report, actions, languages, bytes_max, is_lint=False, is_unattended=is_unattended)
     planner.check_import = check_import
     planner.library.default_image = default_image
@@ -144,6 +146,7 @@ def build_plan(
     planner.library.parse = parse
     planner.set_compatibility(may_share=may_share, knows_approvals=knows_approvals, may_refuse_tasks=may_refuse_tasks)
     planner.set_secret_rules(secret_suffix, foreign, names_secrets=names_secrets, keeps_parameters=keeps_parameters)
+    planner.is_foreign_of_editor = is_foreign_of_editor
     planner.set_origin(scheduled, now_ms, upstream)
 
     draft = planner.plan(text, parameters or {}, start_node)
@@ -169,7 +172,6 @@ def lint_pipeline(
     knows_approvals: bool = True,
     commit: Commit | None = None,
     foreign: Collection[str] = (),
-    rejects_unknown_keys: bool = False,
     check_import: ImportCheck = suggest_import,
 ) -> Lint:
     """Check a pipeline file before its parameters are known. If `actions` is None, no action is resolved.
@@ -179,9 +181,7 @@ def lint_pipeline(
     A file with events in `on`, or with a `commit`, is checked as a repository's pipeline file. The commit serves only
     as a source of files, so the diagnostics do not depend on its event.
     """
-    lint_report = LintReport(
-        is_stored=is_stored and commit is None, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys
-    )
+    lint_report = _report_for(commit, is_stored=is_stored)
 
     def run_pass(report: LintReport, time: ScheduledTime | None, *, assumes_text: bool = False) -> PlanningPass:
         planner = PlanningPass(report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_lint=True)
@@ -191,7 +191,7 @@ def lint_pipeline(
         planner.renderer.time = time
         planner.renderer.assumes_text = assumes_text
         planner.check_import = check_import
-        planner.plan(text, parameters={}, start_node=None, names=given)
+        planner.draft = planner.plan(text, parameters={}, start_node=None, names=given)
         return planner
 
     planner = run_pass(lint_report, time=None)
@@ -228,6 +228,14 @@ def checked_pipeline_name(text: str | bytes, *, check_import: ImportCheck = sugg
     return result.name
 
 
+def _report_for(commit: Commit | None, *, is_stored: bool) -> LintReport:
+    """Return an empty report, which forgives the slips of a stored file, or of the exempt files of a commit."""
+    report = LintReport(is_stored=is_stored and commit is None, homes=HOMES)
+    if commit is not None and commit.git.file in commit.exempt_files:
+        report.changed_files = frozenset(commit.files).difference(commit.exempt_files)
+    return report
+
+
 def _lint_of(planner: PlanningPass) -> Lint:
     document = planner.document
     return Lint(
@@ -246,6 +254,8 @@ def _lint_of(planner: PlanningPass) -> Lint:
         afters=planner.afters,
         events=planner.events,
         conditions=tuple(planner.renderer.conditions.values()),
+        forgiven=tuple(planner.lint_report.forgiven),
+        draft=planner.draft,
     )
 
 
@@ -301,4 +311,5 @@ def _result_of(planner: PlanningPass, plan: Plan, draft: Plan) -> PlanningResult
         has_optional_secrets=has_optional_secrets(draft),
         has_unchanged_tasks=planner.renderer.skips_unchanged,
         action_uses=planner.action_uses,
+        forgiven=tuple(planner.lint_report.forgiven),
     )

@@ -56,7 +56,7 @@ from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope, ScopedParameter, ValueSupplier
 from pistage.core.definition.templates.secret_values import with_stored_secrets
 from pistage.core.definition.templates.taint import mark_tainted
-from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
+from pistage.core.definition.templates.unused_parameters import check_given, check_schedules, has_value_in_file
 from pistage.core.definition.templates.upstream_values import upstream_parameter
 from pistage.core.definition.templates.values import TemplateError, Value
 from pistage.core.plans.calls import tasks_within
@@ -99,6 +99,7 @@ class PlanningPass:
         self.names_secrets = False
         self.now_ms = _NO_TIME  # the current time, if it serves as the run's logical date
         self.foreign: frozenset[str] = frozenset()
+        self.is_foreign_of_editor = False
         self.knows_approvals = True
         self.check_import: ImportCheck = suggest_import
         is_strict = not is_lint
@@ -108,6 +109,7 @@ class PlanningPass:
         # The remaining attributes are results, which `plan` fills in.
         self.is_cut = False  # the pass stopped at the error limit
         self.document: Document | None = None
+        self.draft: Plan | None = None  # set by lint
         self.name: str | None = None
         self.dialect: str | None = None
         self.images_missing: tuple[str, ...] = ()
@@ -192,7 +194,7 @@ class PlanningPass:
             self._provide_git(root, report)
             self._provide_schedule(root)
             self._provide_after(root, report)
-            scope = self._scope_of_parameters(parameters, report)
+            scope = self._scope_of_parameters(parameters, root, report)
             known_names = (name for name, entry in scope.entries.items() if not entry.is_unknown)
             self._check_unused_parameters(root, report, [*known_names, *names])
 
@@ -287,35 +289,39 @@ class PlanningPass:
         if self.afters and is_only_checked:
             self.renderer.upstream = upstream_parameter(None)
 
-    def _scope_of_parameters(self, parameters: Mapping[str, object], report: DocumentReport) -> Scope:
+    def _scope_of_parameters(self, parameters: Mapping[str, object], root: MapNode, report: DocumentReport) -> Scope:
         """Convert the run's parameters into a template scope. A parameter whose value is None counts as absent."""
         entries = {}
         for name, value in parameters.items():
             if value is None:
                 continue
             try:
-                entries[name] = self._convert_parameter(name, value)
+                entries[name] = self._convert_parameter(name, value, root)
             except TemplateError as error:
                 report.error(NOT_IN_THE_DOCUMENT, error.code, f"the parameter '{shortened(name)}' {error.message}")
                 entries[name] = ScopedParameter("", GIVEN_TO_RUN, is_unknown=True)
         return Scope(entries, open_names=self.foreign)
 
-    def _convert_parameter(self, name: str, value: object) -> ScopedParameter:
+    def _convert_parameter(self, name: str, value: object, root: MapNode) -> ScopedParameter:
         """Convert a parameter of the run, and record who supplied it for the check of script injection.
 
         `STRANGER` stands for a webhook payload or a user with the runner role, and `STARTER` for an editor.
         """
         template_value = given_value(value)
+        is_from_file = has_value_in_file(root, name, template_value)
         if name in self.foreign:
             # In a repository's file, also mark the value as free text, so that it cannot be used to select code.
             input_text = "" if self.library.commit is None else name
-            parameter = ScopedParameter(template_value, GIVEN_TO_RUN, input_text=input_text)
-            return mark_tainted(name, parameter, ValueSupplier.STRANGER)
+            parameter = ScopedParameter(template_value, GIVEN_TO_RUN, input_text=input_text, is_fresh=True)
+            giver = ValueSupplier.STARTER if self.is_foreign_of_editor else ValueSupplier.STRANGER
+            return mark_tainted(name, parameter, giver, may_be_code=is_from_file)
         if self.names_secrets:
             # These secrets are exposed: the user who starts the run could read them.
             template_value = with_stored_secrets(template_value, is_exposed=True)
-        parameter = ScopedParameter(template_value, GIVEN_TO_RUN)
-        return parameter if self.library.is_of_repository else mark_tainted(name, parameter, ValueSupplier.STARTER)
+        parameter = ScopedParameter(template_value, GIVEN_TO_RUN, is_fresh=not self._is_unattended and not is_from_file)
+        # A repository's file gets no secrets of actions, so its parameters cannot expose any.
+        giver = ValueSupplier.TRUSTED if self.library.is_of_repository else ValueSupplier.STARTER
+        return mark_tainted(name, parameter, giver, may_be_code=is_from_file, is_stored=self._is_unattended)
 
     def _check_unused_parameters(self, root: MapNode, report: DocumentReport, names: Collection[str]) -> None:
         """Report the parameters that the run or a schedule supplies but that the pipeline file never uses.

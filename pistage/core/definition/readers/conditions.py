@@ -19,12 +19,12 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from functools import partial
 
 from pistage.core.definition.document.fields import wrong_kind
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.foreign_hints import hint_for_condition
 from pistage.core.definition.readers.runtime_expressions import as_when
+from pistage.core.definition.templates.denials import DENIAL_HINT, may_test_text, problem_of_denial
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.scope import Scope
@@ -41,7 +41,6 @@ lazy from pistage.core.definition.templates.expressions import conjuncts_of
 _KEYWORDS = frozenset(When)
 #: GitHub Actions' `failure()`, optionally followed by `&& CONDITION`. The groups are the keyword and the condition.
 _STATUS_FUNCTION = re.compile(r"(success|failure|always)\(\)(?:\s*(?:&&|and\b)\s*(.+))?", re.DOTALL)
-_DENIALS = frozenset({"no", "off", "n", "0", "null", "none"})  # strings that a user may have intended as false
 _EXPECTED = "success, failure, always or a condition"
 _HINT = "a condition refers to known parameters, as in .branch == 'main'"
 
@@ -81,6 +80,8 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
         return ConditionResult(when=When(node.text))
     if renderer.is_late(node, scope):
         late = renderer.late_condition(node, scope, report)  # None after an error
+        if late and may_test_text(renderer.segments_of(node.text)):
+            late = RuntimeString(replace(late.late, refuses_denials=True))
         # A template could render to `failure` or `always`, which must be known before the run starts. `as_when` marks
         # it, so that such a result is an error.
         return ConditionResult(late=as_when(late) if late and is_template(node.text) else late)
@@ -91,7 +92,7 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
     if not node.text.strip():
         return _report_invalid(node, _HINT, report)
     value = renderer.condition(node, scope, report)
-    return _result_of(_is_true_condition(value, node, report), node)
+    return _result_of(_is_true_condition(value, node, scope, renderer, report), node)
 
 
 def evaluate_when_list(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport) -> ConditionResult:
@@ -137,8 +138,6 @@ def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report
     """Evaluate the `effects` key, and return whether the pipeline file or action declares that it has side effects.
 
     A value that is invalid or not known yet counts as true.
-
-    An invalid value is only a warning, because earlier releases ignored the key.
     """
     if node is None:
         return False
@@ -146,7 +145,9 @@ def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report
     result = evaluate_when(node, scope, renderer, scratch.for_document(report.action))
     if scratch.findings or result.when is not None:
         message = "'effects' is not true, false or a condition on known parameters, so it counts as true"
-        report.warn(node, "bad-effects", message, "write effects: true, or a condition such as effects: .push")
+        report.slip(
+            node, "bad-effects", message, "write effects: true, or a condition such as effects: .push", effect=""
+        )
         return True
     return result.skip_reason is None
 
@@ -183,7 +184,7 @@ def _evaluate_template(node: ScalarNode, scope: Scope, renderer: Renderer, repor
         return ConditionResult(when=When(value.strip()))
     if isinstance(value, str) and (hint := _suggestion(value)):
         wrong_kind(report, replace(node, text=value), "when", _EXPECTED, hint)
-    return _result_of(not is_known or _is_true_condition(value, node, report), node)
+    return _result_of(not is_known or _is_true_condition(value, node, scope, renderer, report), node)
 
 
 def _report_invalid(node: Node, hint: str, report: DocumentReport) -> ConditionResult:
@@ -229,7 +230,7 @@ def _report_odd_condition(node: ScalarNode, scope: Scope, renderer: Renderer, re
     """Report a `when` condition that probably does not mean what its author intended.
 
     For example, `{{ .branch }} == 'main'` renders to a non-empty string, so it is always true. If an expression has
-    several problems, only the most serious is reported. A slip's message usually ends in "; it is ignored". The
+    several problems, only the first is reported. A slip's message usually ends in "; it is ignored". The
     condition still applies, so `effect=""` omits that.
     """
     if node.text.isidentifier():
@@ -243,9 +244,8 @@ def _report_odd_condition(node: ScalarNode, scope: Scope, renderer: Renderer, re
         return
     problems = [problem for one in expressions for problem in condition_problems(node.text, one.tree, scope)]
     if problems:
-        problem = max(problems, key=lambda one: one.is_slip)
-        add_finding = partial(report.slip, effect="") if problem.is_slip else report.warn
-        add_finding(node, "odd-condition", f"in the condition {shortened(node.text)} {problem.what}", problem.hint)
+        message = f"in the condition {shortened(node.text)} {problems[0].what}"
+        report.slip(node, "odd-condition", message, problems[0].hint, effect="")
 
 
 def _suggestion(text: str) -> str:
@@ -262,10 +262,17 @@ def _may_be_given_later(scope: Scope, renderer: Renderer) -> bool:
     return scope.is_root and is_lint
 
 
-def _is_true_condition(value: Value, node: ScalarNode, report: DocumentReport) -> bool:
-    if isinstance(value, str) and value.strip().lower() in _DENIALS:
-        message = f"the condition {shortened(node.text)} is true, because the string '{shortened(value)}' is not false"
-        report.warn(node, "odd-condition", message, "use the value false to skip it")
+def _is_true_condition(
+    value: Value, node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport
+) -> bool:
+    """Return whether a condition's value is true, and report a string such as "no" that it takes for true."""
+    problem = problem_of_denial(renderer.segments_of(node.text), scope.values, value)
+    if problem is not None and not scope.is_skipped:
+        message = f"in the condition {shortened(node.text)}, {problem}"
+        if renderer.reads_fresh_value(node, scope, is_condition=True):  # refused even if the file is stored
+            report.error(node, "odd-condition", message, DENIAL_HINT)
+        else:
+            report.slip(node, "odd-condition", message, DENIAL_HINT, effect="")
     return is_truthy(value)
 
 

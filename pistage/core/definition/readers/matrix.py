@@ -141,6 +141,7 @@ class MatrixReader(Frozen, kw_only=False):
             include=dumps(include),
             exclude=dumps(exclude),
             computed=tuple(lists.may_have_one_value),
+            repeats_equal_items=bool(lists.late) or lists.has_computed_equal_items,
         )
         return matrix, tuple(late)
 
@@ -158,9 +159,22 @@ class MatrixReader(Frozen, kw_only=False):
                 lists.texts[name] = str(value)
             elif self._check_list(item, name, value):
                 lists.texts[name] = dumps(value)
+                self._check_equal_items(item, name, value, lists)
                 if _may_shrink_to_one(item, value, has_exclude=matrix.get(_EXCLUDE) is not None):
                     lists.may_have_one_value.append(name)
         return lists
+
+    def _check_equal_items(self, written: Node, name: str, items: Any, lists: _MatrixLists) -> None:
+        """Report a list in which the file repeats an item. If a template has made them equal, each gets a job."""
+        repeated = _repeated_label(name, items)
+        if repeated is None:
+            return
+        if has_template(written):
+            lists.has_computed_equal_items = True
+            return
+        message = f"the matrix list '{name}' has '{repeated}' more than once"
+        hint = "remove one of them, or add a field that tells them apart, such as an id"
+        self.report.slip(written, "merged-items", message, hint, effect="; equal items share one job")
 
     def _check_size(self, matrix: MapNode, list_count: int) -> None:
         if list_count > _LISTS_MAX:
@@ -179,7 +193,7 @@ class MatrixReader(Frozen, kw_only=False):
         return ("", False) if self.scope.is_skipped and has_template(node) else (value, is_known)
 
     def _check_excluded(self, matrix: MapNode) -> None:
-        """Warn about each value under a matrix's `exclude` that the matrix variable never has.
+        """Report each value under a matrix's `exclude` that the matrix variable never has.
 
         Such an entry excludes nothing. Only variables whose values are listed literally are checked.
         """
@@ -191,7 +205,7 @@ class MatrixReader(Frozen, kw_only=False):
             wanted = _texts_in([node])
             if known and wanted and wanted.isdisjoint(known):
                 message = f"'{shortened(min(wanted), 40)}' is not in the list '{shortened(name, 40)}'"
-                self.report.warn(node, "no-effect", f"{message}, so nothing is excluded", hints[name])
+                self.report.slip(node, "no-effect", f"{message}, so nothing is excluded", hints[name], effect="")
 
     def _check_name(self, at: SourcePosition, name: str) -> bool:
         """Return whether `name` is valid for a matrix variable, and report an error if it is not."""
@@ -268,6 +282,7 @@ class _MatrixLists(Mutable):
     late: list[LateValue] = field(default_factory=list)  # the lists that are evaluated during the run
     # When artifacts are matched to jobs, these lists count as varying even if they happen to have one value.
     may_have_one_value: list[str] = field(default_factory=list)
+    has_computed_equal_items: bool = False
 
 
 def _may_shrink_to_one(written: Node, items: Any, *, has_exclude: bool) -> bool:
@@ -360,7 +375,7 @@ class LegValues(Frozen):
 
 
 def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[LegValues], int]:
-    """Expand a matrix into its jobs, in order and without duplicates.
+    """Expand a matrix into its jobs, in order.
 
     `late` holds the lists that were evaluated during the run.
 
@@ -387,14 +402,11 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
 
 
 def merged_items(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> Iterator[str]:
-    """Describe each list of a matrix in which equal items become one job. `late` is as for `legs_of`."""
-    for name, text in matrix.lists:
+    """Describe each list in which equal items become one job, as in a plan of 0.7.0. `late` is as for `legs_of`."""
+    for name, text in () if matrix.repeats_equal_items else matrix.lists:
         items = late[name] if name in late else loads(text)
-        counts = Counter(_key({name: item}) for item in items)
-        if len(counts) < len(items):
-            repeated = next(item for item in items if counts[_key({name: item})] > 1)
-            example = shortened(LegValues(values={name: repeated}).label, 40)
-            amount = f"its {len(items)} items count as {len(counts)}"
+        if (example := _repeated_label(name, items)) is not None:
+            amount = f"its {len(items)} items count as {len({_key({name: item}) for item in items})}"
             yield f"equal items of the matrix list '{name}', such as '{example}', were merged: {amount}"
 
 
@@ -413,6 +425,13 @@ def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str |
     return f"its matrix has no job {wrong[:100]!r}; it has: {examples or 'none'}"
 
 
+def _repeated_label(name: str, items: Sequence[Value]) -> str | None:
+    """Return the label of the first item that the list `name` has more than once, or None."""
+    counts = Counter(_key({name: item}) for item in items)
+    labels = (LegValues(values={name: item}).label for item in items if counts[_key({name: item})] > 1)
+    return next((shortened(label, 40) for label in labels), None)
+
+
 def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[LegValues], int]:
     """Expand a matrix without regard to `split`. The arguments and the result are as for `legs_of`."""
     written = (*matrix.lists, (_INCLUDE, matrix.include), (_EXCLUDE, matrix.exclude))
@@ -426,7 +445,9 @@ def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tup
     excluded = [texts_of(row) for row in exclude_rows]
     row_names = (name for row in include_rows for name in row)
     names = dict.fromkeys((*lists, *(name for name in row_names if name != _MAY_FAIL)))
-    combinations = {_key(values): values for values in _product_of(lists) if not _is_excluded(values, excluded)}
+    combinations = [values for values in _product_of(lists) if not _is_excluded(values, excluded)]
+    if not matrix.repeats_equal_items:
+        combinations = list({_key(values): values for values in combinations}.values())
     jobs = _with_included(combinations, include_rows, list_names=tuple(lists), all_names=tuple(names))
     legs = [LegValues(values={name: job.get(name, "") for name in names}, may_fail=_MAY_FAIL in job) for job in jobs]
     return legs, len(legs)
@@ -444,7 +465,7 @@ class _Job(Mutable):
 
 
 def _with_included(
-    combinations: Mapping[_ValuesKey, dict[str, Value]],
+    combinations: Sequence[dict[str, Value]],
     include_rows: Sequence[dict[str, Value]],
     *,
     list_names: Sequence[str],
@@ -455,8 +476,10 @@ def _with_included(
     With the list `os: [linux]`, the row `{os: linux, cc: gcc}` adds the extra `cc` to the job for linux. A second row
     `{os: linux, cc: clang}` contradicts that extra, and so becomes a new job of the same combination.
     """
-    jobs = [_Job(values=values) for values in combinations.values()]
-    jobs_by_combination = {key: [job] for key, job in zip(combinations, jobs, strict=True)}
+    jobs = [_Job(values=values) for values in combinations]
+    jobs_by_combination: dict[_ValuesKey, list[_Job]] = {}
+    for job in jobs if include_rows else ():
+        jobs_by_combination.setdefault(_key(job.values), []).append(job)
     identifying_names = list_names or all_names
     for row in include_rows:
         combination = {name: row.get(name, "") for name in identifying_names}

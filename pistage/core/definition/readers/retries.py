@@ -108,11 +108,12 @@ def retry_field(report: DocumentReport, node: Node | None, *, in_place: bool = F
         asked = _mapped(report, node)
         _check_memory(report, asked, in_place)
         if in_place and node.get("on") is not None and not asked.in_place:
-            report.warn(
+            report.slip(
                 node.keys["on"],
                 "misplaced-key",
                 "a step is only retried after failure, oom or timeout",
                 "add one of failure, oom, timeout, or move it to the retry of a pipeline or a task",
+                effect="",
             )
         return asked
     limit = count_field(report, node, "retry", limits.RETRY_MAX)
@@ -233,11 +234,12 @@ def _check_memory(report: DocumentReport, asked: RetrySetting, in_place: bool) -
     if asked.memory_at is None:
         return
     if in_place:
-        report.warn(
+        report.slip(
             asked.memory_at,
             "misplaced-key",
             "'memory' has no effect in the retry of a step: a step is retried in its existing container",
             "move it to the retry of a pipeline or a task",
+            effect="",
         )
     elif not asked.task.limits.get(FailureClass.OOM):
         reason = "'on' leaves out oom" if asked.limit else "'limit' is 0"

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from pistage.core.definition.inputs import InputDomain, InputType, chars_in, convert_input_value
 from pistage.core.definition.readers.outputs import input_of
+from pistage.core.definition.templates.denials import DENIAL_HINT, problem_of_denial
 from pistage.core.definition.templates.runtime_expressions import NEEDS, RuntimeString
 from pistage.core.definition.templates.template import Template, parse_template, render, value_of_expression
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, is_truthy, setting_of, text_of
@@ -95,7 +96,11 @@ class RuntimeEvaluator(Mutable, kw_only=False):
         if late.is_structure:  # the "template" is a JSON list or mapping, with nested expressions among its values
             value: Value = with_leaves(loads(late.template), inner)
         else:
-            value = self._rendered(late.template, {**self._values_in(late.call), **given, **inner})
+            names = {**self._values_in(late.call), **given, **inner}
+            value = self._rendered(late.template, names)
+            segments = self._templates[late.template].segments
+            if late.refuses_denials and (problem := problem_of_denial(segments, names, value)):
+                raise TemplateError(f"{problem}; {DENIAL_HINT}")
         return self._converted(value, given)
 
     def _converted(self, value: Value, given: Mapping[str, Any]) -> Value:

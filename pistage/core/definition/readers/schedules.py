@@ -256,8 +256,12 @@ def _read_parameters(report: DocumentReport, node: Node | None) -> dict[str, Any
         report.error(with_node, "bad-number", f"in schedule.with, {problem}", "put it in quotes")
     if reads_schedule(with_node):
         message = "schedule.with is used literally: the template in it is not rendered"
-        report.warn(
-            with_node, "literal-template", message, "move it to the pipeline's 'with', or to an input's default"
+        report.slip(
+            with_node,
+            "literal-template",
+            message,
+            "move it to the pipeline's 'with', or to an input's default",
+            effect="",
         )
     if len(dumps(parameters)) > limits.SCHEDULE_WITH_BYTES_MAX:
         report.error(
@@ -307,7 +311,7 @@ def _read_catch_up(report: DocumentReport, node: Node | None) -> _CatchUpRule:
         window_ms = _ms_field(report, node.get("window"), "catch_up.window", WINDOW_MAX_MS)
         if node.get("mode") is None and limit is not None and limit > 1:
             message = "'limit' has no effect: without 'mode', only the last missed time runs"
-            report.warn(node.keys["limit"], "no-effect", message, "add mode: all")
+            report.slip(node.keys["limit"], "no-effect", message, "add mode: all", effect="")
         default_limit, default_ms = default_bounds(mode)
         runs_max = limit or default_limit
         age_max_ms = default_ms if window_ms is None else window_ms

@@ -157,7 +157,7 @@ def _service(report: DocumentReport, node: Node, at: SourcePosition, name: str) 
     env = environment_field(report, mapping.get("env") or mapping.get("environment"), "env")
     if mapping.get("env") is not None and mapping.get("environment") is not None:
         message = "'environment' has no effect together with 'env'"
-        report.warn(mapping.keys["environment"], "no-effect", message, "move its variables to 'env'")
+        report.slip(mapping.keys["environment"], "no-effect", message, "move its variables to 'env'", effect="")
     secrets = secrets_field(report, mapping.get("secrets"))
     for variable in sorted(env.keys() & secrets.keys()):
         message = f"the variable '{shortened(variable)}' is both in 'env' and in 'secrets'"

@@ -286,7 +286,9 @@ def directory_field(report: DocumentReport, node: Node | None, label: str) -> st
 def workdir_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
     """Read a working directory inside a container. A relative path is resolved against /workspace."""
     if isinstance(node, ScalarNode) and node.text.isspace():
-        report.warn(node, "empty", f"{label} has only white space", f"write a directory, or remove '{label}'")
+        report.slip(
+            node, "empty", f"{label} has only white space", f"write a directory, or remove '{label}'", effect=""
+        )
     # `~` and `$` are not expanded, so such a path is left as it is, to be rejected as not absolute.
     if isinstance(node, ScalarNode) and node.text and not node.text.startswith(("/", "~", "$")):
         parts = (part for part in node.text.split("/") if part not in {"", "."})

@@ -32,18 +32,12 @@ TOOLS_SCHEMA: Final = schemas.map_of({"type": ["string", "number"]}, names=_NAME
 
 def tools_field(report: DocumentReport, node: Node, label: str) -> ToolSet | None:
     """Read `tools`. A version keeps its spelling, so 3.10 is not 3.1."""
-    # Earlier releases ignored `tools`, so an old file may keep a note or a YAML anchor under that key. A value of the
-    # wrong shape is therefore only a warning.
     if not isinstance(node, MapNode) or not all(isinstance(one, ScalarNode) for one in node.entries.values()):
         if not (isinstance(node, ScalarNode) and node.is_unknown):
-            message = f"'{label}' is not a mapping of names to versions and is ignored"
-            report.warn(node, "unknown-key", message, "write tools: {node: 22, jq: '*'}")
+            message = f"'{label}' is not a mapping of names to versions"
+            report.slip(node, "wrong-kind", message, "write tools: {node: 22, jq: '*'}")
         return None
-    was_accepted_before = report.forgives_slips  # true for a stored file or a called action
-    if not was_accepted_before:
-        return _read(report, node, label)
-    # Such a file must keep working, so the whole key is ignored if it has errors. `of_former_note` collects them in
-    # `lenient`, and passes them on to `report` as warnings.
+    # A stored file must keep working, so the whole key is ignored there if it has errors.
     with report.of_former_note() as lenient:
         tools = _read(lenient, node, label)
         return None if lenient.lint_report.errors else tools

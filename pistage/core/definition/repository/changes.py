@@ -125,7 +125,9 @@ def changed_field(report: DocumentReport, node: Node | None) -> ChangeCondition 
     # with any value for the key.
     if report.forgives_slips:
         if node is not None and report.is_of_action:
-            report.warn(node, "no-effect", "'changed' has no effect in an action", "move it to the calling task")
+            report.slip(
+                node, "no-effect", "'changed' has no effect in an action", "move it to the calling task", effect=""
+            )
         return None
     patterns = node  # in the short form, `changed: [db/**]`
     unless = None

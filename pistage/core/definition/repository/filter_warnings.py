@@ -1,4 +1,4 @@
-"""Warnings about `on` and `paths` filters that are valid but almost never match, so that nothing would run."""
+"""Reports `on` and `paths` filters that are valid but almost never match, so that nothing would run."""
 
 from __future__ import annotations
 
@@ -52,7 +52,11 @@ _NAME_RULES: Final[Sequence[_Rule]] = (
         "is not a valid Git branch or tag name",
         "write a name such as main",
     ),
-    (r"all|any|always|branches", "is read as a name", "write {key}: true for all"),
+    (
+        r"all|any|always|branches",
+        "is read as a name",
+        "write {key}: true for all; if it is a name, put a letter in [ ]",
+    ),
 )
 _ACTIVITY: Final = "is an activity type, but is read as the name of the target branch"
 _TAG_EVENT: Final = "is matched against branches, never tags"
@@ -108,7 +112,7 @@ class _Exclusion(NamedTuple):
 
 
 def check_events(report: DocumentReport, node: Node | None, events: Events | None) -> None:
-    """Warn about branch, tag and path filters in `on` that would not match as intended.
+    """Report branch, tag and path filters in `on` that would not match as intended.
 
     `node` is the `on` key, and `events` is its parsed form.
     """
@@ -125,18 +129,20 @@ def check_events(report: DocumentReport, node: Node | None, events: Events | Non
         check_paths(report, written.get(event) if isinstance(written, MapNode) else written, files, "on.changed")
     if all(_is_false(value) for key, value in node.entries.items() if key in set(GitEvent)):
         hint = "set one to true, or remove 'on': a schedule does not need it"
-        report.warn(node, NEVER_MATCHES, "every event in 'on' is false, so none starts the file", hint)
+        report.warn(node, "no-start", "every event in 'on' is false, so none starts the file", hint)
     elif events.paths is not None and events.filters.keys() == {GitEvent.TAG}:
         hint = "remove 'paths', or add push or pull_request"
-        report.warn(node.entries["paths"], "no-effect", "on.paths is ignored for tags, and 'on' has only 'tag'", hint)
+        report.slip(
+            node.entries["paths"], "no-effect", "on.paths is ignored for tags, and 'on' has only 'tag'", hint, effect=""
+        )
 
 
 def check_paths(
     report: DocumentReport, node: Node | None, paths: NameFilter | None, label: str = "paths"
 ) -> NameFilter | None:
-    """Warn about patterns in a filter for files that would not match as intended.
+    """Report patterns in a filter for files that would not match as intended.
 
-    `paths` is the parsed filter, and is returned unchanged. `node` is the filter's YAML, to which the warnings point.
+    `paths` is the parsed filter, and is returned unchanged. `node` is the filter's YAML, to which the errors point.
     """
     if node is not None and paths is not None:
         _check_patterns(report, node, paths, "paths", label)
@@ -144,7 +150,7 @@ def check_paths(
 
 
 def _check_patterns(report: DocumentReport, node: Node, names: NameFilter, key: str, label: str) -> None:
-    """Warn about each pattern that one of the rules `_RULES[key]` matches. Only the first such rule is reported."""
+    """Report each pattern that one of the rules `_RULES[key]` matches. Only the first such rule is reported."""
     for item, pattern in _patterns_with_nodes(node, names):
         text = MATRIX_VALUE.sub("NAME", pattern.removeprefix(_NOT))
         # Inside a character class, these characters are meant literally. Hide them, so that no rule reacts to them.
@@ -155,12 +161,12 @@ def _check_patterns(report: DocumentReport, node: Node, names: NameFilter, key: 
                 # The empty argument fills `{0}`, so that `{1}` is the first group.
                 problem = message.format("", *found.groups(), key=key, parts=parts)
                 fix = hint.format("", *found.groups(), key=key, parts=parts)
-                report.warn(item, NEVER_MATCHES, f"'{shortened(item.text)}' in {label} {problem}", fix)
+                report.slip(item, NEVER_MATCHES, f"'{shortened(item.text)}' in {label} {problem}", fix, effect="")
                 break
 
 
 def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key: str) -> None:
-    """Warn about each pattern whose matches are all excluded by a later `!` pattern."""
+    """Report each pattern whose matches are all excluded by a later `!` pattern."""
     is_path = key == "paths"
     later_exclusions: list[_Exclusion] = []
     includes_anything = False
@@ -170,13 +176,17 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
             later_exclusions.append(_Exclusion(pattern, expression))
         elif _is_fully_excluded(pattern, later_exclusions, is_path=is_path):
             message = f"everything that '{shortened(pattern)}' in on.{key} matches is excluded by a later pattern"
-            report.warn(item, NEVER_MATCHES, message, "the last match decides: put it after the '!', or narrow that")
+            report.slip(
+                item, NEVER_MATCHES, message, "the last match decides: put it after the '!', or narrow that", effect=""
+            )
         else:
             includes_anything = True
     # A list that starts with `!` implicitly starts with `**`.
     has_implicit_start = names.patterns[0].startswith(_NOT)
     if has_implicit_start and _is_fully_excluded("**", later_exclusions, is_path=is_path) and not includes_anything:
-        report.warn(node, NEVER_MATCHES, f"on.{key} excludes everything", "exclude less, or add what should match")
+        report.slip(
+            node, NEVER_MATCHES, f"on.{key} excludes everything", "exclude less, or add what should match", effect=""
+        )
 
 
 def _is_fully_excluded(pattern: str, exclusions: Sequence[_Exclusion], *, is_path: bool) -> bool:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from pistage.core.definition.document.findings import LintReport, StopError
 from pistage.core.definition.keys.levels import HOMES
 from pistage.core.definition.repository.events import events_field, parts_of_on, skip_ci_marker
+from pistage.core.definition.repository.filter_warnings import check_events
 from pistage.core.definition.source.loading import read_document
 from pistage.core.repositories.commits import Commit
 from pistage.value import replace
@@ -57,6 +58,7 @@ def reason_for_no_run(commit: Commit) -> str | None:
         if document is not None:
             triggers, _failure_hooks = parts_of_on(document.root)
             events = events_field(lint_report.for_document(), triggers)
+            check_events(lint_report.for_document(), triggers, events)
             if not lint_report.errors:
                 return "it has no 'on'" if events is None else events.reason_to_skip(commit)
     return None

@@ -65,8 +65,11 @@ def read_document(
         report.error(reported.at, reported.code, reported.message, reported.hint)
         return None
     lint_report.sources[action] = SourceText(source, root)
-    for warning in tree.remarks:
-        report.warn(warning.place, warning.code, warning.message, warning.hint)
+    for remark in tree.remarks:
+        if remark.is_misread:
+            report.slip(remark.place, remark.code, remark.message, remark.hint, effect="")
+        else:
+            report.warn(remark.place, remark.code, remark.message, remark.hint)
     return Document(root, tree.normalised)
 
 

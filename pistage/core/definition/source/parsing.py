@@ -34,7 +34,6 @@ from pistage.core.definition.document.fields import (
 )
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.foreign_hints import hint_for_step
-from pistage.core.definition.document.misplaced_work import find_work
 from pistage.core.definition.document.names import HINT, normalised_reference, problem_of_name, with_plain_spaces
 from pistage.core.definition.document.tasks_key import TASKS_KEYS, tasks_key_of
 from pistage.core.definition.document.unknown_keys import TRIGGERS_HINT, explain_unknown_key, misspelt_run
@@ -50,7 +49,7 @@ from pistage.core.definition.keys.levels import (
     STEP,
     WITH_CALL,
 )
-from pistage.core.definition.readers.builds import NOT_WITH_BUILD, names_tags
+from pistage.core.definition.readers.builds import NOT_WITH_BUILD
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
 from pistage.core.definition.readers.shells import ShellSetting, read_shell_setting
@@ -367,10 +366,7 @@ def _report_ignored_call(node: MapNode, report: DocumentReport) -> None:
     """Report the key `call` in a task that also has steps or a command."""
     message = "'call' has no effect in a task with steps"
     hint = "give the call a task of its own"
-    # Earlier releases ignored the key, so old files may use it for a note. It is therefore only a warning, unless its
-    # value contains a command or a guard such as `when`.
-    add_finding = report.slip if find_work(report, node.keys["call"], node.entries["call"]) else report.warn
-    add_finding(node.keys["call"], "misplaced-key", message, hint)
+    report.slip(node.keys["call"], "misplaced-key", message, hint)
 
 
 def _task_from_call(name: str, node: MapNode, report: DocumentReport) -> TaskSource | None:
@@ -516,8 +512,7 @@ def _check_keys_that_need_run(node: MapNode, report: DocumentReport) -> None:
     keys_of_run = [key for key in ("shell", "compat") if node.get(key)]
     if keys_of_run and node.get("run") is None:
         key = keys_of_run[0]
-        add_finding = report.slip if key == "shell" else report.warn
-        add_finding(
+        report.slip(
             node.keys[key], "no-effect", f"'{key}' applies only to 'run', which this step does not have", "remove it"
         )
 
@@ -584,16 +579,13 @@ def _check_build(node: MapNode, report: DocumentReport) -> None:
 
 def _report_ignored_build(node: MapNode, key: str, command_key: str, report: DocumentReport) -> None:
     """Report that `key`, which is `build` or `publish`, has no effect because the step also has `command_key`."""
-    # Earlier releases ignored the key, so it is a mistake only if it names an image or is a misplaced task.
     value = node.entries[key]
-    is_task = key == "publish" and find_work(report, node.keys[key], value) is not None
-    add_finding = report.slip if is_task or names_tags(value) else report.warn
     message = f"'{key}' has no effect in a step with '{command_key}'"
     # If the command follows a `build` or `publish` mapping, its line probably lacks the dash that starts a new
     # step, so the diagnostic points to that line.
     lacks_dash = isinstance(value, MapNode) and node.keys[command_key].line > node.keys[key].line
     hint = "give each its own step, starting with '- '"
-    add_finding(node.keys[command_key if lacks_dash else key], "misplaced-key", message, hint)
+    report.slip(node.keys[command_key if lacks_dash else key], "misplaced-key", message, hint)
 
 
 def _check_command(node: MapNode, report: DocumentReport) -> bool:
@@ -614,7 +606,7 @@ def _report_missing_command(node: MapNode, report: DocumentReport) -> None:
     # `called` is the Pistage key that corresponds to another tool's key. `check_keys` has reported such a key as a
     # slip. Where slips are forgiven, that was only a warning, so the error below is still needed.
     pistage_equivalents = (explain_unknown_key(key, STEP, homes=HOMES).called for key in unknown)
-    is_already_reported = not report.forgives_slips and any(name in COMMANDS for name in pistage_equivalents)
+    is_already_reported = not report.keeps_running and any(name in COMMANDS for name in pistage_equivalents)
     if not is_already_reported:
         report.error(
             node, "no-run", "a step needs 'run' or 'dep'", "write 'run: …' with a command, or 'dep: …' with an action"

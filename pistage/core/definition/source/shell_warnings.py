@@ -1,4 +1,4 @@
-"""Warnings about `run` commands that /bin/sh or YAML would interpret differently than their author expects."""
+"""Reports `run` commands that /bin/sh or YAML would interpret differently than their author expects."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from collections.abc import Sequence
 from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.shell_contexts import ShellReader
 from pistage.core.plans.languages import SHELL, interpreter_of
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
 from pistage.core.values.text import INVISIBLE, describe_character
 
-#: Matches a line up to its first template that ends in the filter `q`, such as `{{ .name | q }}`.
-_QUOTED: Final = re.compile(r"^.*?(?P<value>\{\{[^{}]*\|\s*q\s*\}\})", re.MULTILINE)
+_TEMPLATE: Final = re.compile(r"\{\{.*?\}\}|\{%.*?%\}")
+#: Matches a template that ends in the filter `q`, such as `{{ .name | q }}`.
+_QUOTED: Final = re.compile(r"\{\{[^{}]*\|\s*(?:q|quote)\s*-?\}\}")
 # Sh can run simple scripts written for these shells.
 _LIKE_SHELL: Final = frozenset({"bash", "ksh", "zsh", "mksh", "busybox"})
 #: Matches the start of a line that continues the previous command: an option, an operator or a template.
@@ -26,16 +28,13 @@ _IN_QUOTES: Final = re.compile(r"'[^']*'|\"[^\"]*\"|\{\{[^{}]*\}\}")
 _INTO_DIRECTORY: Final = re.compile(r'> *"?\$\{?(PISTAGE_ENV|PISTAGE_OUTPUTS)\}?"?(?![^\s;&|)])')
 #: Typographic dashes and quotes where a shell expects an option or a quote, with their effect and a hint.
 _TYPOGRAPHIC: Final = (
-    (re.compile("(?:^|\\s)([\u2010-\u2015\u2212])(?=\\w)"), "does not start an option", "write '-' or '--'"),
-    (re.compile("(?:^|[\\s=])([\u201c\u201e\u201f\u2018\u201a])(?=\\S)"), "is not a quote", "write \" or '"),
+    (re.compile("(?:^|\\s)([\u2010-\u2015\u2212])(?=\\w)"), "does not start an option in a shell", "write '-' or '--'"),
+    (re.compile("(?:^|[\\s=])([\u201c\u201e\u201f\u2018\u201a])(?=\\S)"), "is not a quote in a shell", "write \" or '"),
 )
 
 
 def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport, *, has_shell: bool = False) -> None:
-    """Check the script in `run`, whose strings are `lines`.
-
-    Mistakes are warnings, but a script written for another interpreter is an error.
-    """
+    """Check the script in `run`, whose strings are `lines`."""
     # If the step chooses its shell (`has_shell`), a first line such as `#!/bin/bash` is expected.
     is_shebang_expected = has_shell and interpreter_of(lines[0].lstrip()) in _LIKE_SHELL
     if not is_shebang_expected:
@@ -43,7 +42,7 @@ def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport, *,
     _check_quotes(run, lines, report)
     if found := _INTO_DIRECTORY.search("\n".join(lines)):
         hint = f'write a file for each name: echo 1.2 >"${found[1]}/VERSION"'
-        report.warn(run, "no-file", f"${found[1]} is a directory, so this command fails", hint)
+        report.slip(run, "no-file", f"${found[1]} is a directory, so this command fails", hint, effect="")
     for item in run.items if isinstance(run, ListNode) else (run,):
         if isinstance(item, ScalarNode):
             _check_rows(item, report)
@@ -52,21 +51,21 @@ def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport, *,
 
 
 def check_command(command: Node, report: DocumentReport) -> None:
-    """Warn about shell operators in `command`, which does not run in a shell."""
+    """Report shell operators in `command`, which does not run in a shell."""
     if isinstance(command, ScalarNode) and (found := _OPERATOR.search(_IN_QUOTES.sub("", command.text))):
         message = f"'command' does not run in a shell, so '{found[0]}' and the rest are passed as plain arguments"
-        report.warn(command, "no-shell", message, "write it as 'run'")
+        report.slip(command, "no-shell", message, "write it as 'run'", effect="")
 
 
 def _check_rows(run: ScalarNode, report: DocumentReport) -> None:
-    """Warn if a missing `|` makes YAML join several lines into one, or treat the text after ` #` as a comment.
+    """Report that a missing `|` makes YAML join several lines into one, or treat the text after ` #` as a comment.
 
     `run.rows` are the lines of an unquoted value as written in the file, and `run.text` is what YAML makes of them.
     """
     pairs = zip(run.rows, run.rows[1:], strict=False)
     if not all(_are_one_command(row, following) for row, following in pairs):
         message = f"YAML joins these {len(run.rows)} lines into one command: {shortened(run.text)}"
-        report.warn(run, "joined-lines", message, "write 'run: |' and the commands below it")
+        report.slip(run, "joined-lines", message, "write 'run: |' and the commands below it", effect="")
     if run.has_comment and _has_open_quote(run.text):
         message = "YAML treats the text after ' #' as a comment, which leaves a quote in this command unclosed"
         report.warn(run, "cut-command", message, "write 'run: |' and the command below it")
@@ -82,31 +81,36 @@ def _has_open_quote(text: str) -> bool:
 
 
 def _check_characters(run: Node, text: str, report: DocumentReport) -> None:
-    unseen = next((char for char in text if char in INVISIBLE), "")
-    if unseen:
-        report.warn(
-            run,
-            "odd-character",
-            f"{describe_character(unseen)} is not a space to a shell, but part of a word",
-            "write a space",
-        )
+    """Report characters that only look like shell syntax. In quotes, comments and here-documents they are text."""
+    found = [
+        (at, "is not a space to a shell, but part of a word", "write a space")
+        for at, char in enumerate(text)
+        if char in INVISIBLE
+    ]
     for expression, effect, hint in _TYPOGRAPHIC:
-        if found := expression.search(text):
-            report.warn(run, "odd-character", f"{describe_character(found[1])} {effect} in a shell", hint)
+        found += [(match.start(1), effect, hint) for match in expression.finditer(text)]
+    shell = ShellReader(_without_templates(text))
+    for at, effect, hint in sorted(found):
+        if shell.is_unquoted_at(at):
+            message = f"{describe_character(text[at])} {effect}"
+            report.slip(run, "odd-character", message, f"{hint}; if it is intended, put it in quotes", effect="")
 
 
 def _check_quotes(run: Node, lines: Sequence[str], report: DocumentReport) -> None:
-    """Warn about `| q` inside quotes. The filter adds its own quotes, so the shell could run the value as code."""
-    for quoted in _QUOTED.finditer("\n".join(lines)):
-        line_start = quoted[0].removesuffix(quoted["value"])
-        _, _, before = line_start.rpartition("$(")  # quoting restarts inside `$(`
-        if _has_open_quote(before):
-            value = quoted["value"]
-            message = (
-                f"'{shortened(value, 60)}' is inside quotes, but adds quotes of its own: the shell would run its text"
-            )
-            report.warn(run, "quoted-twice", message, "remove the quotes around it")
+    """Report `| q` inside quotes. The filter adds its own quotes, which would become part of the value or end those."""
+    text = "\n".join(lines)
+    templates = list(_QUOTED.finditer(text))
+    shell = ShellReader(_without_templates(text) if templates else "")
+    for template in templates:
+        if shell.quotes_twice_at(template.start()):
+            message = f"'{shortened(template[0], 60)}' is inside quotes, but adds quotes of its own"
+            report.slip(run, "quoted-twice", message, "remove the quotes around it", effect="")
             return
+
+
+def _without_templates(text: str) -> str:
+    """Replace each template with a word of the same length, so that its quotes do not count as the shell's."""
+    return _TEMPLATE.sub(lambda found: "x" * len(found[0]), text)
 
 
 def _check_interpreter(run: Node, first: str, report: DocumentReport) -> None:
@@ -116,9 +120,4 @@ def _check_interpreter(run: Node, first: str, report: DocumentReport) -> None:
         return
     message = f"'run' is a script for /bin/sh, but its first line names {shortened(wanted, 40)}"
     hint = "write it as 'script:', which is run by its own interpreter"
-    if wanted in _LIKE_SHELL:
-        report.warn(run, "other-interpreter", message, hint)
-    else:
-        # A "slip" is an error in a new file, but a warning in one that is already stored, or in a called action. By
-        # default that warning ends in "it is ignored" (`effect`), but this script still runs.
-        report.slip(run, "other-interpreter", message, hint, effect="")
+    report.slip(run, "other-interpreter", message, hint, effect="")

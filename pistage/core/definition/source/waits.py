@@ -1,13 +1,12 @@
 """Decides whether the key `wait` in a task with steps is a real wait.
 
 Releases up to 0.5.0 ignored that key with a warning, so an older file may use it for a note, such as `wait: for Bob`.
-Such a file must keep working.
+A stored file of that kind must keep working.
 """
 
 from __future__ import annotations
 
 from pistage.core.definition.document.findings import DocumentReport, LintReport
-from pistage.core.definition.document.misplaced_work import find_work
 from pistage.core.definition.readers.waits import has_key, wait_field
 from pistage.core.definition.templates.schedule_values import SAMPLE_TIME
 from pistage.core.definition.templates.template import has_template
@@ -22,7 +21,8 @@ def wait_before_steps(task: MapNode, report: DocumentReport) -> Node | None:
     trial = LintReport().for_document()  # collects the errors of a trial parse, without reporting them
     is_invalid = wait_field(trial, node, SAMPLE_TIME) is None
     if is_invalid and not _looks_like_wait(node):
-        _report_note(at, node, report)
+        hint = "for a delay, write wait: 10m; to keep it as a note, start its name with 'x-'"
+        report.slip(at, "bad-wait", "'wait' has no duration, time, 'runs' or 'every'", hint)
         return None
     is_faulty = _excludes_wait(task) or (trial.lint_report.errors and not has_template(node))
     # `forgives_slips` is true for a file that the server has already stored. If its `wait` is faulty, an old release
@@ -38,16 +38,6 @@ def _looks_like_wait(node: Node) -> bool:
     time = node.get("until") if isinstance(node, MapNode) else node
     has_time = isinstance(time, ScalarNode) and (time.text[:1].isdigit() or has_template(time))
     return has_time or has_key(node, "runs") or has_key(node, "every")
-
-
-def _report_note(at: ScalarNode, node: Node, report: DocumentReport) -> None:
-    """Report a `wait` that is only a note. It is a probable mistake if a command or a guard is nested in it."""
-    hint = "for a delay, write wait: 10m; to keep it as a note, start its name with 'x-'"
-    problem = "'wait' has no duration, time, 'runs' or 'every'"
-    if find_work(report, at, node):
-        report.slip(at, "bad-wait", problem, hint)
-    else:
-        report.warn(at, "unknown-key", f"{problem} and is ignored", hint)
 
 
 def _excludes_wait(task: MapNode) -> bool:

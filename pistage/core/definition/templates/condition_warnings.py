@@ -27,15 +27,10 @@ _LIKE_A_CONDITION: Final = re.compile(r"^\s*(?:not )?\.\w|[=!]=")
 
 
 class ConditionProblem(NamedTuple):
-    """A problem found in a `when` condition, with a hint on how to fix it.
-
-    `is_slip` marks the more serious problems, such as a condition that is always true and so guards nothing. It is
-    false for most conditions that are never true, and for those that are only suspicious.
-    """
+    """A problem found in a `when` condition, with a hint on how to fix it."""
 
     what: str
     hint: str
-    is_slip: bool = True
 
 
 def condition_problems(text: str, tree: nodes.Node, scope: Scope) -> Iterator[ConditionProblem]:
@@ -76,9 +71,7 @@ def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Co
         # For the version 3.10, look for a number such as 3.9.
         if any(compile_regex(rf"{major}\.\d").fullmatch(number) for number in numbers):
             hint = f"compare a version as a string: == '{version}', or in ['{version}', …]"
-            yield ConditionProblem(
-                f"{version} is read as a decimal number, so 3.10 is 3.1 and less than 3.9", hint, is_slip=False
-            )
+            yield ConditionProblem(f"{version} is read as a decimal number, so 3.10 is 3.1 and less than 3.9", hint)
 
 
 def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[ConditionProblem]:
@@ -90,7 +83,7 @@ def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[ConditionProblem]:
         if _compares_with_two_strings(parts, "ne"):  # `.a != 'x' or .a != 'y'`
             yield ConditionProblem("one of the two '!=' is always true", _AS_NO_LIST)
     elif _compares_with_two_strings(parts, "eq"):  # `.a == 'x' and .a == 'y'`
-        yield ConditionProblem("one of the two '==' is never true", _AS_LIST, is_slip=False)
+        yield ConditionProblem("one of the two '==' is never true", _AS_LIST)
 
 
 def _compares_with_two_strings(parts: list[nodes.Node], operator: str) -> bool:
@@ -116,15 +109,15 @@ def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iter
     is_list = isinstance(right.expr, nodes.List | nodes.Tuple)
     if is_list and not is_membership and isinstance(scope.values.get(name), str):  # `.branch == ['main', 'master']`
         effect = "is always true" if is_negated else "is never true"
-        yield ConditionProblem(f"a string is compared to a list, which {effect}", hint, is_slip=is_negated)
+        yield ConditionProblem(f"a string is compared to a list, which {effect}", hint)
     items = _compared_items(right.expr, is_membership=is_membership)
     texts = [one.value for one in items if isinstance(one, nodes.Const) and isinstance(one.value, str)]
     is_single_string = len(items) == 1 and len(texts) == 1
     if is_membership and is_single_string and "," in texts[0]:  # `.branch in ['main, master']`
-        yield ConditionProblem("the list has a single string, with a comma in it", hint, is_slip=False)
+        yield ConditionProblem("the list has a single string, with a comma in it", hint)
     yield from _of_fact(left, texts, scope)
     for text in texts:
-        yield from _of_text(name, text, scope, is_inequality=right.op == "ne")
+        yield from _of_text(name, text, scope)
 
 
 def _compared_items(right: nodes.Node, *, is_membership: bool) -> list[nodes.Node]:
@@ -134,16 +127,15 @@ def _compared_items(right: nodes.Node, *, is_membership: bool) -> list[nodes.Nod
     return [] if is_membership else [right]
 
 
-def _of_text(name: str, text: str, scope: Scope, *, is_inequality: bool) -> Iterator[ConditionProblem]:
+def _of_text(name: str, text: str, scope: Scope) -> Iterator[ConditionProblem]:
     """Yield a problem if the parameter `name` is compared with a `text` that has a `*`, or is not among its options."""
-    if len(text) > 1 and "*" in text:
-        hint = "for a part of a string for example, write 'release/' in .branch"
-        yield ConditionProblem(f"the '*' of '{shortened(text, 40)}' is not a wildcard", hint, is_slip=False)
-        return
     options = _options_of(name, scope) if text else ()  # a comparison with '' is always allowed
-    if options and text not in options:
+    if len(text) > 1 and "*" in text and text not in options:
+        hint = "for a part of a string, write 'release/' in .branch; for the character itself, 'a' ~ '*'"
+        yield ConditionProblem(f"the '*' of '{shortened(text, 40)}' is not a wildcard", hint)
+    elif options and text not in options:
         what = f"'{shortened(text, 40)}' is not a valid value of '{shortened(name, 40)}'"
-        yield ConditionProblem(what, f"its values are {shortened(', '.join(options))}", is_slip=is_inequality)
+        yield ConditionProblem(what, f"its values are {shortened(', '.join(options))}")
 
 
 def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[ConditionProblem]:

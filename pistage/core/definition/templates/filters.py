@@ -154,6 +154,7 @@ def _on_text(change: Callable[[str], str], growth: int = 3) -> Filter:
 FILTERS: Mapping[str, Filter] = {
     "q": _on_text(shlex.quote, growth=5),  # each ' becomes the five characters '"'"'
     "quote": _on_text(shlex.quote, growth=5),
+    "raw": _on_text(str),  # changes nothing, but tells the check of scripts that the value is shell code
     "upper": _on_text(str.upper),
     "lower": _on_text(str.lower),
     "capitalize": _on_text(str.capitalize),

@@ -71,6 +71,7 @@ from pistage.core.definition.templates.template import (
     Template,
     is_template,
     parse_template,
+    printed_in,
     render,
     value_of_expression,
 )
@@ -81,6 +82,7 @@ from pistage.core.definition.templates.upstream_values import (
     may_read_upstream,
     problems_of_upstream,
 )
+from pistage.core.definition.templates.value_flow import has_shell_filter
 from pistage.core.definition.templates.values import RAW_HINT, Fuel, TemplateError, Value, scalar_value, text_of
 from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Parameter, Step
@@ -486,6 +488,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             foreign=foreign,
             input_text=input_name,
             is_from_git=self.reads_git(node, scope),
+            is_fresh=self.reads_fresh_value(node, scope),
         )
 
     # --- converting a scope for the plan ---
@@ -545,9 +548,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
         """
         if node is None:
             return
-        check = self.scripts.check if self.is_strict else self.scripts.warn
         words_before = after if are_words else None  # None marks `node` as a script
-        check(node, scope, report, words_before)
+        self.scripts.check(node, scope, report, words_before)
         is_arguments_of_action = report.is_of_action and are_words and isinstance(node, ListNode)
         if is_arguments_of_action:
             return
@@ -610,6 +612,20 @@ class Renderer(Mutable, kw_only=False, dict=True):
         )
         templates = map(_in_braces, texts) if is_condition else filter(is_template, texts)
         return scope.reads_git(name for text in templates for name in self.names_in(text))
+
+    def reads_fresh_value(self, node: Node, scope: Scope, *, is_condition: bool = False) -> bool:
+        """Return whether a template in `node` reads a value that was supplied for this run, and is not stored."""
+        fresh = {name for name, entry in scope.entries.items() if entry.is_fresh}
+        if not fresh:
+            return False
+        texts = (child.text for child in walk_nodes(node) if isinstance(child, ScalarNode))
+        templates = map(_in_braces, texts) if is_condition else filter(is_template, texts)
+        return any(fresh & self.names_in(text) for text in templates)
+
+    def has_shell_filter(self, node: Node) -> bool:
+        """Return whether a template in `node` uses the filter `q` or `raw`."""
+        texts = (child.text for child in walk_nodes(node) if isinstance(child, ScalarNode) and is_template(child.text))
+        return any(has_shell_filter(one.tree) for text in texts for one in printed_in(self.segments_of(text)))
 
     def segments_of(self, condition: str) -> Sequence[Segment]:
         """Parse a `when` condition, written with or without `{{ }}`, into its expressions and literal text.

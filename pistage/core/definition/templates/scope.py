@@ -31,6 +31,7 @@ class ValueSupplier(Enum):
     STRANGER = auto()  # a user with the runner role, or a webhook payload
     STARTER = auto()  # a user with the editor role, as a run parameter
     CALLER = auto()  # the run's own file, in the `with` of a `dep` step
+    TRUSTED = auto()  # somebody whose code may use the callee's secrets, so that only the rule of one word applies
 
 
 class TaintedText(Frozen):
@@ -44,10 +45,14 @@ class TaintedText(Frozen):
     name: str
     giver: ValueSupplier
     text: str
-    has_syntax: bool = False  # contains a shell metacharacter
+    items: tuple[str, ...] | None = None  # the strings in a list or a mapping, which `text` joins
+    has_syntax: bool = False  # a shell may do more with it than to pass it on as one word
+    may_be_code: bool = False  # the file has the same value itself, or its caller has applied `q` or `raw`
+    is_stored: bool = False  # it is a part of a stored trigger or action, which an upgrade must not stop
     at: int = 0
     printed: str | None = None
     is_quoted: bool = False  # quoted by the filter `q`
+    is_raw: bool = False  # marked as shell code by the filter `raw`
     is_restricted: bool = False  # restricted by the pattern or type of an input
 
 
@@ -66,6 +71,7 @@ class ScopedParameter(Frozen, kw_only=False):
     foreign: tuple[TaintedText, ...] = ()  # the untrusted strings within the value
     input_text: str = ""  # name of the free-text input that it is derived from; see `untrusted_inputs`
     is_from_git: bool = False  # is the Git context, or is derived from it
+    is_fresh: bool = False  # was supplied for this run and not stored, or is derived from such a value
 
 
 class Scope(Frozen, kw_only=False):

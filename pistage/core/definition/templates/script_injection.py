@@ -6,9 +6,11 @@ For example, a script has `echo {{ .title }}`, and a webhook supplies the title 
 a parameter, and its `foreign` lists such strings in its value. Each is a `TaintedText`, in which `has_syntax` means
 that it contains a shell metacharacter, and `giver` says who supplied it:
 
-- `STRANGER` is a webhook payload or a user with the runner role. Only such a string can cause an injection error.
+- `STRANGER` is a webhook payload or a user with the runner role. Such a string must never become code.
 - The other givers are a user with the editor role and the run's own file, which can run any code anyway. Their strings
   are tracked all the same, because code that they inject into an action must not get the action's bound secrets.
+
+Whoever supplied it, a string must stay one word unless the filter `raw` marks it as code; see `words`.
 
 `scope.is_skipped` is true in a file, task or step that will not run, and which therefore needs no check.
 """
@@ -23,6 +25,7 @@ from pistage.core.definition.templates.scope import Scope, TaintedText, ValueSup
 from pistage.core.definition.templates.taint import code_in, publishers_in, render_with_taint, unquoted_inputs_in
 from pistage.core.definition.templates.template import Segment, is_template
 from pistage.core.definition.templates.values import Fuel, TemplateError
+from pistage.core.definition.templates.words import altered_in
 from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.variants import and_variants
@@ -80,39 +83,42 @@ class ScriptChecks(Mutable, kw_only=False):
         # string as it was rendered, an offset counts as unknown.
         return tuple(replace(text, printed=None) for text in inserted)
 
-    def warn(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
-        """Warn in lint if a script inserts a free-text input without the shell-quoting filter `q`.
-
-        A run would reject any value of that input that contains shell syntax.
-        """
-        for line in (line for code in _code_parts_of(node, words_before) for line in code.lines):
-            for name in dict.fromkeys(tainted.name for tainted in unquoted_inputs_in(self._segments(line), scope)):
-                message = f"'.{shortened(name)}' is free text in this script, so shell syntax in it is rejected"
-                report.warn(line, "unquoted-input", message, _how_to_read(name))
-
     def check(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
-        """Check the script or command in `node` for parameter values that would run as shell code.
+        """Report the values from outside the file that would not reach the script or command in `node` as one word.
 
-        Such a value is an error if it comes from a webhook payload, or from a user with the runner role, who cannot
-        edit pipelines. A value from a more trusted source, such as a user with the editor role, is allowed and recorded
-        in `injected`.
+        A value that becomes code without an error, as the filter `raw` allows, is recorded in `injected`.
 
         `words_before` is None for a script. For a command, pass the words of the entrypoint, such as `["sh", "-c"]`.
         """
-        if not any(tainted.has_syntax for entry in scope.entries.values() for tainted in entry.foreign):
-            return
-        if scope.is_skipped:
+        tainted = [text for entry in scope.entries.values() for text in entry.foreign]
+        if scope.is_skipped or not any(text.has_syntax or text.giver is ValueSupplier.STRANGER for text in tainted):
             return
         for code in _code_parts_of(node, words_before):
             script, inserted = self._render(code.lines, scope, report, code.prefix)
-            # `code_in` yields each string that the shell would run as code, with a metacharacter that causes this.
-            for tainted, character in code_in(script, inserted):
-                if tainted.giver is ValueSupplier.STRANGER:
-                    message = f"the value of '{shortened(tainted.name)}' has {character!r}, which is shell syntax here"
-                    hint = f"give a value without it; or, in the pipeline, {_how_to_read(tainted.name)}"
-                    report.error(code.lines[0], "shell-syntax", message, hint)
-                else:
-                    self.injected.append(tainted)
+            if not inserted:
+                continue
+            try:
+                self._check_values(script, inserted, code.lines[0], report)
+            except TemplateError as error:
+                report.error(code.lines[0], error.code, error.message, error.hint)
+
+    def _check_values(self, script: str, inserted: Sequence[TaintedText], at: Node, report: DocumentReport) -> None:
+        # In lint, a value that is not known yet has no text, but is printed as a placeholder.
+        known = [value for value in inserted if value.text or not value.printed or value.is_quoted]
+        problems = altered_in(script, known, self._fuel)
+        # `code_in` yields each string that the shell would run as code, with a metacharacter that causes this.
+        for value, character in code_in(script, inserted):
+            if value.giver is ValueSupplier.STRANGER:
+                problems[value] = f"has {character!r}, which is shell syntax here"
+            elif value.giver is not ValueSupplier.TRUSTED:
+                self.injected.append(value)
+        refused: set[str] = set()  # a value that was passed on is tainted once for each supplier
+        for value in sorted(known, key=lambda one: one.is_stored):
+            problem = _problem_of(value, problems.get(value), report)
+            if problem is not None and value.printed not in refused:
+                refused.add(value.printed or "")
+                add_finding = report.forgive if value.is_stored else report.error
+                add_finding(at, "shell-syntax", f"the value of '{shortened(value.name)}' {problem}", _repair_for(value))
 
     def check_image(self, node: Node | None, scope: Scope, report: DocumentReport) -> None:
         """Record the untrusted parameters that could select the registry or namespace of a container image.
@@ -124,7 +130,8 @@ class ScriptChecks(Mutable, kw_only=False):
             return
         image, inserted = self._render([node], scope, report)
         for tainted in publishers_in(image, inserted):  # the strings within `ghcr.io/shop` of `ghcr.io/shop/app:1`
-            self.injected.append(tainted)
+            if tainted.giver is not ValueSupplier.TRUSTED:
+                self.injected.append(tainted)
             if tainted.giver is ValueSupplier.STRANGER:
                 self._chosen_images.append(_ChosenImage(report=report, node=node, parameter=tainted.name))
 
@@ -194,9 +201,23 @@ def _scalars_in(node: Node) -> list[ScalarNode]:
     return [one for one in walk_nodes(node) if isinstance(one, ScalarNode)]
 
 
-def _how_to_read(name: str) -> str:
-    name = shortened(name, 40)
-    return f'write "${variable_of(name)}", or {{{{ .{name} | q }}}} outside of quotes'
+def _problem_of(value: TaintedText, altered: str | None, report: DocumentReport) -> str | None:
+    """Say why a value is refused, or return None. `altered` says what the shell would do to it, if anything."""
+    if value.giver is not ValueSupplier.STRANGER:
+        return None if value.is_raw or value.may_be_code else altered
+    # The caller of an action decides what it passes, and may pass a stranger's text as one word.
+    is_meant_as_code = value.is_raw and not value.is_quoted and not report.is_of_action
+    if is_meant_as_code and value.text:
+        return "comes from somebody who may not submit code, so 'raw' does not accept it"
+    return None if value.is_raw and not value.text else altered
+
+
+def _repair_for(value: TaintedText) -> str:
+    name = shortened(value.name, 40)
+    as_word = f'write {{{{ .{name} | q }}}} outside of quotes, or "${variable_of(name)}"'
+    if value.giver is ValueSupplier.STRANGER:
+        return f"in the pipeline, {as_word}; '| raw' is only for the values of editors and for 'options'"
+    return f"{as_word}; if the value is meant as shell code, write {{{{ .{name} | raw }}}}"
 
 
 def _sensitive_access_of(plan: Plan) -> str:

@@ -1,9 +1,9 @@
 """Taint tracking, which follows untrusted values through templates in order to detect script injection.
 
-A value is tainted if the script's author did not choose it. If a tainted value would become code, the outcome depends
-on who supplied the value. A value from a webhook payload or a user with the runner role is rejected. A value from a
-user with the editor role is allowed. But if it becomes code in a registered action, the run gets none of the secrets
-that are bound to that action. `ValueSupplier.STRANGER` stands for both of the rejected sources.
+A value is tainted if the script's author did not choose it. It must reach a script as one word (see `words`), unless
+the author marks it as code with the filter `raw`. That is refused for a value from a webhook payload or a user with the
+runner role, for whom `ValueSupplier.STRANGER` stands. If an editor's value becomes code in a registered action, the run
+gets none of the secrets that are bound to that action.
 
 "Tainted", "untrusted" and `foreign` all mean the same.
 
@@ -19,6 +19,7 @@ limits the work of rendering.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
@@ -26,25 +27,37 @@ from pistage.core.definition.document.shell_contexts import SYNTAX_IN_FRONT, Quo
 from pistage.core.definition.templates.git_values import names_printed_by
 from pistage.core.definition.templates.scope import Scope, ScopedParameter, TaintedText, ValueSupplier
 from pistage.core.definition.templates.template import Segment, printed_in, rendered_parts
+from pistage.core.definition.templates.value_flow import raw_names
 from pistage.core.definition.templates.values import Expression, Fuel, TemplateError, Value
 from pistage.value import replace
 
 _PLACE_FUEL_BYTES: Final = 256  # cost of locating a string in its script
+#: Matches a string that is special somewhere in a script. If no tainted string is, the check of scripts is skipped.
+_MAY_BE_SYNTAX: Final = re.compile(SYNTAX_IN_FRONT.pattern + r"|[\[~]|\A\Z")
 
 
-def mark_tainted(name: str, entry: ScopedParameter, giver: ValueSupplier) -> ScopedParameter:
+def mark_tainted(
+    name: str, entry: ScopedParameter, giver: ValueSupplier, *, may_be_code: bool = False, is_stored: bool = False
+) -> ScopedParameter:
     """Return the parameter `entry` with its whole value marked as untrusted.
 
     The script injection checks can then trace the value into scripts. `giver` identifies who supplied the value, such
     as a webhook payload.
     """
-    text = " ".join(texts_in(entry.value))
-    if not text:
+    texts = tuple(texts_in(entry.value))
+    if not texts or (entry.is_unknown and not any(texts)):
         return entry
-    # `SYNTAX_IN_FRONT` matches the characters that are special in a command name, such as spaces. If no tainted string
-    # has any, the script injection check is skipped.
-    has_syntax = bool(SYNTAX_IN_FRONT.search(text))
-    tainted = TaintedText(name=name, giver=giver, text=text, has_syntax=has_syntax)
+    is_string = isinstance(entry.value, str)
+    text = " ".join(texts)
+    tainted = TaintedText(
+        name=name,
+        giver=giver,
+        text=text,
+        items=None if is_string else texts,
+        has_syntax=not is_string or bool(_MAY_BE_SYNTAX.search(text)),
+        may_be_code=may_be_code,
+        is_stored=is_stored,
+    )
     return replace(entry, foreign=(*entry.foreign, tainted))
 
 
@@ -86,16 +99,18 @@ def _tainted_in_piece(
 ) -> Iterator[TaintedText]:
     """Locate the untrusted strings in `piece`, the text that `expression` has produced at `offset` of the result."""
     unquoted_names = names_printed_by(expression, but_quoted=True)
+    marked_as_code = raw_names(expression.tree)
     for name in names_printed_by(expression):
         parameter = scope.entries.get(name, ScopedParameter(value="", origin=""))  # an unknown name has no taint
         fuel.burn(_PLACE_FUEL_BYTES * len(parameter.foreign))
         for tainted in parameter.foreign:
+            is_raw = tainted.is_raw or name in marked_as_code
             if tainted.printed is not None and piece == parameter.value:
                 # The parameter is inserted unchanged, so the string's known offset in it only shifts.
-                yield replace(tainted, at=offset + tainted.at)
+                yield replace(tainted, at=offset + tainted.at, is_raw=is_raw)
             else:
                 # The string could be anywhere in this piece, so all of the piece counts as tainted.
-                yield replace(tainted, at=offset, printed=piece, is_quoted=name not in unquoted_names)
+                yield replace(tainted, at=offset, printed=piece, is_quoted=name not in unquoted_names, is_raw=is_raw)
 
 
 def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator[tuple[Expression | None, str]]:

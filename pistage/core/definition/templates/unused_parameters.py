@@ -9,6 +9,7 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.template import is_template
+from pistage.core.definition.templates.values import Value, value_of
 from pistage.core.plans.env_vars import PARAMETER_PREFIX, variable_of
 from pistage.core.plans.plan import When
 from pistage.core.values.nodes import (
@@ -110,6 +111,13 @@ def check_schedules(node: MapNode, renderer: Renderer, refuse: Note, warn: Note)
     for with_ in _parameters_of_schedules(node):
         for name, near in used_in(node, renderer).unused(with_.entries):
             report_unused(with_.keys[name], name, near, refuse if near else warn)
+
+
+def has_value_in_file(node: MapNode, name: str, value: Value) -> bool:
+    """Return whether the file `node` itself gives a parameter this value, in its `with` or in that of a schedule."""
+    mappings = (node.get("with"), *_parameters_of_schedules(node))
+    written = (mapping.get(name) for mapping in mappings if isinstance(mapping, MapNode))
+    return any(one is not None and value_of(one) == value for one in written)
 
 
 def report_unused(at: SourcePosition, name: str, near: str | None, note: Note, whose: str = "") -> None:

@@ -36,7 +36,9 @@ def may_read_upstream(text: str) -> bool:
 
 def upstream_parameter(values: Mapping[str, Value] | None) -> ScopedParameter:
     """Build `.after`. Without `values`, as in lint, it is marked as unknown."""
-    return ScopedParameter(dict(values or {}), _ORIGIN, is_unknown=values is None, input_text=UPSTREAM_TEXT)
+    return ScopedParameter(
+        dict(values or {}), _ORIGIN, is_unknown=values is None, input_text=UPSTREAM_TEXT, is_fresh=True
+    )
 
 
 def has_upstream(scope: Scope) -> bool:

@@ -65,6 +65,18 @@ def is_quoted(tree: nodes.Node) -> bool:
     return isinstance(tree, nodes.Filter) and tree.name in _QUOTING_FILTERS
 
 
+def has_shell_filter(tree: nodes.Node) -> bool:
+    """Return whether an expression uses a filter that says how a shell is to read a value."""
+    filters = (node for node in (tree, *tree.find_all(nodes.Filter)) if isinstance(node, nodes.Filter))
+    return any(node.name == "raw" or node.name in _QUOTING_FILTERS for node in filters)
+
+
+def raw_names(tree: nodes.Node) -> set[str]:
+    """Return the names whose values pass through the filter `raw` in an expression."""
+    filters = (node for node in (tree, *tree.find_all(nodes.Filter)) if isinstance(node, nodes.Filter))
+    return {path[0] for node in filters if node.name == "raw" for path in paths_in_result(node)}
+
+
 def unquoted_operands(tree: nodes.Node) -> list[nodes.Node]:
     """Split an expression into the operands that can form its result, and omit those that end in a quoting filter."""
     if isinstance(tree, nodes.CondExpr | nodes.Concat | nodes.And | nodes.Or):

@@ -21,6 +21,7 @@ class RepairRemark(Frozen):
     code: str
     message: str
     hint: str
+    is_misread: bool = False  # the document does not say what its author meant, and nothing repairs that
 
 
 class Repair(RepairRemark):
@@ -89,14 +90,15 @@ def office_quotes(place: SourcePosition, text: str) -> RepairRemark:
         place=place,
         code="office-quotes",
         message=f"this value is in typographic quotes ({text[0]}), which become part of the string",
-        hint='replace them with ", or remove them',
+        hint='replace them with ", or remove them; to keep them, put straight quotes around the value',
+        is_misread=True,
     )
 
 
 def missing_blank(place: SourcePosition, key: str) -> RepairRemark:
     """Build the warning for `{a:1}`, which YAML reads as a key without a value."""
     message = f"a space is missing after '{key}', so this is a key without a value"
-    return RepairRemark(place=place, code="missing-blank", message=message, hint="add a space")
+    return RepairRemark(place=place, code="missing-blank", message=message, hint="add a space", is_misread=True)
 
 
 def repaired(rows: Sequence[str], remarks: Sequence[RepairRemark]) -> str | None:

@@ -24,6 +24,7 @@ from pistage.core.repositories.commits import Commit, StoredCommit
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import timeline_queries
+from pistage.master.state.queries.upgrade_queries import exempt_files_of
 from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
@@ -86,7 +87,8 @@ async def source_of(snapshot: Snapshot, schedule_id: str) -> str:
 
 
 _COMMIT: Final = """
-SELECT scheduled_commit.spec, schedule.file FROM schedule JOIN scheduled_commit USING (repository_id) WHERE id = ?
+SELECT scheduled_commit.spec, schedule.file, schedule.project
+FROM schedule JOIN scheduled_commit USING (repository_id) WHERE id = ?
 """
 
 
@@ -96,7 +98,7 @@ async def commit_of(snapshot: Snapshot, schedule_id: str) -> Commit | None:
     if row is None:
         return None
     stored: StoredCommit = codec.from_json(StoredCommit, row["spec"])
-    return stored.for_file(row["file"])
+    return replace(stored.for_file(row["file"]), exempt_files=await exempt_files_of(snapshot, row["project"], stored))
 
 
 _REPOSITORY: Final = """

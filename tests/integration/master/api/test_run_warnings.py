@@ -1,7 +1,4 @@
-"""Tests of the lint warnings about a pipeline file that a real master stores with each run.
-
-In a strict project (one with safer defaults), an unknown key is an error instead of a warning.
-"""
+"""Tests of the lint warnings about a pipeline file that a real master stores with each run."""
 
 import asyncio
 from pathlib import Path
@@ -9,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.model import State
@@ -20,9 +16,9 @@ from tests.support.git.watched import FILE, a_watched
 from tests.support.master.fakes import Api, a_master, an_agent
 from tests.support.master.triggers.deliveries import put, send
 from tests.support.master.triggers.outcomes import run_one
-from tests.support.master.users import a_project, propose
 
-NOTED = "name: Noted\ngate: release\nimage: alpine\nrun: make\n"
+NOTED = "name: Noted\ndescription: {{ gate }}\nimage: alpine\nrun: make\n"  # the missing quotes are repaired
+UNKNOWN = "name: Noted\ngate: release\nimage: alpine\nrun: make\n"
 
 
 async def wait_for_runs(api: Api, count: int) -> list[dict[str, Any]]:
@@ -34,7 +30,7 @@ async def wait_for_runs(api: Api, count: int) -> list[dict[str, Any]]:
 
 
 def places(run: dict[str, Any]) -> list[tuple[str, int]]:
-    return [(one["path"], one["line"]) for one in run["warnings"]]
+    return [(one["code"], one["line"]) for one in run["warnings"]]
 
 
 async def test_warnings_are_stored_however_the_run_is_started(tmp_path: Path) -> None:
@@ -53,19 +49,21 @@ async def test_warnings_are_stored_however_the_run_is_started(tmp_path: Path) ->
         await api.call("PUT", "/api/v1/schedules/once", json={"definition": NOTED, "schedule": schedule})
         runs = await wait_for_runs(api, 6)
         assert len({one["started_by"]["kind"] for one in runs}) == 5
-        assert [places(one) for one in runs] == [[("gate", 2)]] * 6
-        assert places((await api.call("GET", f"/api/v1/runs/{run['id']}/why"))[1]) == [("gate", 2)]
+        assert [places(one) for one in runs] == [[("unquoted-template", 2)]] * 6
+        assert places((await api.call("GET", f"/api/v1/runs/{run['id']}/why"))[1]) == [("unquoted-template", 2)]
         assert "gate" not in str(anonymous_fields.RUN(runs[0]))
 
 
 async def test_stored_warnings_are_bounded(tmp_path: Path) -> None:
-    text = NOTED + "".join(f"{'k' * 900}{n}: a\n" for n in range(50))
+    text = NOTED + "".join(f"x-{n}: {{{{ {'k' * 900} }}}}\n" for n in range(50))
     async with a_master(tmp_path) as api:
         await api.call("POST", "/api/v1/runs", json={"definition": text})
         (run,) = await wait_for_runs(api, 1)
-    assert [one["code"] for one in run["warnings"]] == ["unknown-key"] * limits.RUN_WARNINGS_MAX + ["more-warnings"]
+    assert [one["code"] for one in run["warnings"]] == ["unquoted-template"] * limits.RUN_WARNINGS_MAX + [
+        "more-warnings"
+    ]
     assert max(len(str(value)) for one in run["warnings"] for value in one.values()) <= limits.WARNING_CHARS_MAX
-    assert run["warnings"][0]["hint"] == "see docs/reference/pipeline-keys.md for all keys; custom keys start with 'x-'"
+    assert run["warnings"][0]["hint"] == "put it in quotes: '{{ gate }}'"
     standing = RunStatusInputs(
         number=1, state=State.FAILED, reason="task 'a': exit code 1", warnings=len(run["warnings"])
     )
@@ -78,26 +76,21 @@ async def test_a_run_with_warnings_is_accepted_during_an_upgrade(
     monkeypatch.setattr(versions, "NEWEST", versions.WARNINGS_SINCE - 1)
     async with a_master(tmp_path) as api:
         status, run = await api.call("POST", "/api/v1/runs", json={"definition": NOTED})
-        assert (status, places(run), places(await api.run(run["id"]))) == (201, [("gate", 2)], [])
+        assert (status, places(run), places(await api.run(run["id"]))) == (201, [("unquoted-template", 2)], [])
 
 
-async def test_strict_project_rejects_unknown_keys_except_in_old_actions(tmp_path: Path) -> None:
+async def test_unknown_key_is_rejected_wherever_a_file_enters(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
-        await api.call("PUT", "/api/v1/actions/Noted", data=NOTED.encode())
-        await a_project(api, "default", is_strict=True)
         for method, path, body in (
-            ("POST", "runs", {"json": {"definition": NOTED}}),
-            ("POST", "runs", {"json": {"definition": f"{NOTED}after: Build\n"}}),
-            ("POST", "runs/batch", {"json": {"definition": NOTED, "runs": [{}]}}),
-            ("PUT", "actions/Noted", {"data": NOTED.encode()}),
-            ("PUT", "schedules/daily", {"json": {"definition": NOTED, "schedule": {"cron": "0 0 * * *"}}}),
-            ("PUT", "webhooks/hook", {"json": {"definition": NOTED}}),
+            ("POST", "runs", {"json": {"definition": UNKNOWN}}),
+            ("POST", "runs", {"json": {"definition": f"{UNKNOWN}after: Build\n"}}),
+            ("POST", "runs/batch", {"json": {"definition": UNKNOWN, "runs": [{}]}}),
+            ("PUT", "actions/Noted", {"data": UNKNOWN.encode()}),
+            ("PUT", "schedules/daily", {"json": {"definition": UNKNOWN, "schedule": {"cron": "0 0 * * *"}}}),
+            ("PUT", "webhooks/hook", {"json": {"definition": UNKNOWN}}),
         ):
             status, answer = await api.call(method, f"/api/v1/{path}", **body)
-            assert status >= 400 and "strict project" in str(answer), (path, answer)
-        for body in ({"action": "Noted"}, {"definition": "name: Noted2\ndep: Noted\n"}):
-            _, run = await api.call("POST", "/api/v1/runs", json=body)
-            assert places(await api.run(run["id"])) == [("gate", 2)]
+            assert status >= 400 and "'gate' is not recognized" in str(answer), (path, answer)
 
 
 async def test_the_commit_status_counts_warnings_and_reports_rejected_files(tmp_path: Path) -> None:
@@ -110,9 +103,6 @@ async def test_the_commit_status_counts_warnings_and_reports_rejected_files(tmp_
             await until(lambda: any(one.description.startswith(description) for one in statuses), 60)
 
         await push(f"on: push\n{NOTED}", "#1 is queued (1 warning)")
-        _, strictness = await watched.api.call("GET", "/api/v1/strictness")
-        assert [one["name"].endswith(FILE) for one in strictness["items"] if one["kind"] == "file"] == [True]
         await push("no: push\nname: Noted\nrun: make\n", f"#2 failed: {FILE}:1: the key 'no'")
         await push("name: Noted\nrun: make\nenv:\n  A: b\n  on: push\n", f"#3 failed: {FILE}:5: 'on' is inside 'env'")
-        await propose(watched.api, c.PutProject(name="default", is_strict=True, owner="cluster"))
-        await push(f"on: push\n{NOTED}", f"#4 failed: {FILE}:3: the key 'gate'")
+        await push(f"on: push\n{UNKNOWN}", f"#4 failed: {FILE}:3: the key 'gate'")

@@ -32,7 +32,7 @@ uses:
     env: {ROWS: '{{ .needs.build.outputs.rows }}'}
     steps: [{run: x}]
 """
-FEATURES = ("workspace", "outputs", "matrix")
+FEATURES = ("workspace", "outputs", "matrix", "release_0_8")
 
 
 async def end(agent: FakeAgent, assign: wire.Assign, outputs: str = "") -> None:

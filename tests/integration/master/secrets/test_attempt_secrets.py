@@ -185,7 +185,7 @@ async def test_denial_explains_that_the_action_shares_its_container(tmp_path: Pa
 async def test_only_an_accepted_constant_may_be_code_in_an_action_with_a_bound_secret(
     tmp_path: Path, settings: dict[str, Any], role: str, value: str, is_given: bool
 ) -> None:
-    inner = "name: Inner\nimage: a\ninputs: {before: {}}\nsecrets: {TOKEN: token}\nrun: '{{ .before }}'\n"
+    inner = "name: Inner\nimage: a\ninputs: {before: {}}\nsecrets: {TOKEN: token}\nrun: '{{ .before | raw }}'\n"
     outer = f"name: Outer\ntasks: {{a: {{dep: Inner, with: {{before: '{value}'}}}}}}\n"
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         await api.call("PUT", "/api/v1/actions/Inner", data=inner.encode())

@@ -197,12 +197,14 @@ async def test_an_approval_does_not_cover_a_secret_that_is_set_after_it(api: Api
         assert "eve set the secret 'token'" in await given(api, agent)
 
 
+INSERTED = "{{ .tag | default('') | raw }} {{ .note | default('') | q }}"
+
+
 async def test_shell_syntax_in_an_input_blocks_the_actions_secret(api: Api, agent: FakeAgent, eve: UserApi) -> None:
     bob = await a_user(api, "bob", default="runner")
-    made = await register(api, RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag }}"))
-    assert [one["code"] for one in made["warnings"]] == ["unquoted-input"]
+    await register(api, RELEASE.replace("run: x", "inputs: {tag: {}, note: {}}\nrun: echo " + INSERTED))
     await set_token(api, actions=["Release"])
-    plain, code = ({"action": "Release", "with": {"tag": tag}} for tag in ("v1 final", "v1; env"))
+    plain, code = ({"action": "Release", "with": given} for given in ({"note": "v1; final"}, {"tag": "v1; env"}))
     assert (await bob.call("POST", "/api/v1/runs", json=code))[0] == 422
     batch = {"action": "Release", "runs": [{"with": plain["with"]}, {"with": code["with"]}]}
     assert "runs[1].with" in (await bob.call("POST", "/api/v1/runs/batch", json=batch))[1]["detail"]
@@ -218,7 +220,7 @@ async def test_shell_syntax_in_an_input_blocks_the_actions_secret(api: Api, agen
 
 async def test_repository_pipeline_cannot_inject_code_into_an_action(api: Api, agent: FakeAgent) -> None:
     await a_repository(api)
-    await register(api, RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag }}"))
+    await register(api, RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag | raw }}"))
     await set_token(api, actions=["Release"])
     for branch, tag, expected in (("plain", "v1", VALUE), ("code", "v1; env", "shell syntax")):
         text = f"on: push\ncheckout: false\nuses: {{main: [{{dep: Release, with: {{tag: '{tag}'}}}}]}}\n"
@@ -229,7 +231,7 @@ async def test_repository_pipeline_cannot_inject_code_into_an_action(api: Api, a
 async def test_run_with_injected_code_gets_no_secret_even_if_its_file_is_registered_later(
     api: Api, agent: FakeAgent, eve: UserApi
 ) -> None:
-    text = RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag }}")
+    text = RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag | raw }}")
     await set_token(api, actions=["Release"])
     await eve.call("POST", "/api/v1/runs", json={"definition": text, "with": {"tag": "v1; env"}})
     await register(api, text)

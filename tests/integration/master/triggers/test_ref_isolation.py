@@ -42,6 +42,7 @@ uses:
   skipped: {run: x, when: 1 == 2}
   next: {needs: skipped, run: x}
   always: {when: always, run: x}
+  last: {needs: always, run: x}
   repair: {needs: approval, when: failure, run: x}
 """
 CACHED = CI + "cache: {paths: [tools], key: k}\n"

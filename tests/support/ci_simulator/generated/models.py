@@ -283,7 +283,7 @@ class GeneratedContents(Contents):
 
 def action_document(tool: str) -> Document:
     """Return the repository's action. It has effects if its command is `publish`."""
-    return {"with": {"words": "check"}, "effects": "'publish' in .words", "run": f"{{{{ .words }}}} {tool}"}
+    return {"with": {"words": "check"}, "effects": "'publish' in .words", "run": f"{{{{ .words | raw }}}} {tool}"}
 
 
 def _output(task: str, name: str) -> str:

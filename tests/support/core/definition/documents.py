@@ -69,6 +69,16 @@ def planned(
     )
 
 
+def planned_as_stored(
+    text: str, actions: Mapping[str, str] | None = None, parameters: Mapping[str, object] | None = None
+) -> PlanningResult:
+    """Assert that `text` is rejected as a new file for exactly what a stored file is forgiven, and plan it as that."""
+    stored = build_plan(text, actions=library(actions or {}), parameters=parameters, is_stored=True)
+    errors = [one for one in refused(text, actions, parameters) if one["severity"] == "error"]
+    assert {(one["code"], one["path"]) for one in errors} == {(one.code, one.path) for one in stored.forgiven}
+    return stored
+
+
 def plan_of(
     text: str | bytes, actions: Mapping[str, str] | None = None, parameters: Mapping[str, object] | None = None
 ) -> Plan:

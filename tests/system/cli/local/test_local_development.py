@@ -198,13 +198,13 @@ def test_no_result_is_stored_if_files_change_after_the_reuse_key_is_computed(lap
 
 
 def test_an_empty_local_run_fails_only_after_a_skip_by_a_secret_or_the_git_context(laptop: Laptop) -> None:
-    top = laptop.tree("shop", "gate: release\nsecrets: {TOKEN: token}\nrun: exit 1\n")
+    top = laptop.tree("shop", "description: {{ gate }}\nsecrets: {TOKEN: token}\nrun: exit 1\n")
     printed = laptop.says("run", code=1)
     assert "no step ran and nothing was reused: task 'main': this machine has no secret 'token'" in printed
     assert "succeeded" not in printed
     assert "no step ran" in laptop.says("retry", "CI#1", code=1)
     for command in ("show", "why"):
-        assert ".pistage/ci.yaml:3:1: warning: gate: the key 'gate'" in laptop.says(command, "CI#1")
+        assert ".pistage/ci.yaml:3:14: warning: " in laptop.says(command, "CI#1")
 
     (top / "other.yaml").write_text("name: Other\ntasks: {a: [{run: exit 1, when: failure}]}\n")
     assert "nothing ran" in laptop.says("run", "other.yaml")

@@ -28,7 +28,7 @@ uses:
     - run: |
         {{ .x }} {{ .x | tojson }} {{ .x == 1 }} {{ .x == '1' }} {{ .x | string | length }} {{ .x is number }}
         {% if .x %}yes{% else %}no{% endif %} {{ [.x, 'a'] }}
-    - {run: echo, when: .x}
+    - {run: echo, when: .x == true}
 with: {x: absent}
 """
 #: Plain YAML scalars, spelled as users would write them.

@@ -27,26 +27,26 @@ def with_condition(when: str) -> str:
 
 
 ODD = [
-    ("error", with_condition(".e != 'prod'"), "'prod' is not a valid value"),
-    ("warning", with_condition(".e in ['staging', 'prod']"), "'prod' is not a valid value"),
-    ("error", with_condition(".b != ['main', 'master']"), "compared to a list"),
-    ("warning", with_condition(".b == ['main', 'master']"), "compared to a list"),
-    ("error", with_condition(".b not in ['main' 'master']"), "nothing between them"),
-    ("warning", with_condition(".b not in ['main, master']"), "a single string"),
-    ("error", with_condition(".b != 'main' or .e == 'staging' or .b != 'master'"), "'!=' is always true"),
-    ("warning", with_condition(".b == 'main' and .b == 'master'"), "'==' is never true"),
-    ("error", with_condition("'.b == main'"), "quoted twice"),
-    ("error", with_condition(".b == ('main' or 'master')"), "only the first"),
-    ("warning", with_condition(".b == 'release/*'"), "is not a wildcard"),
-    ("error", "uses:\n  a: {run: x}\n  b: {env: {A: 1, needs: a}, run: y}\n", "'needs' is inside 'env'"),
-    ("error", "uses:\n  a: [{env: {when: .d == true}, run: y}]\n", "'when' is inside 'env'"),
-    ("error", "uses:\n  a: {env: {when: failure}, steps: [{run: y}]}\n", "'when' is inside 'env'"),
-    ("error", "uses:\n  a: [{with: {when: .d == true}, run: 'y {{ .when }}'}]\n", "'when' is inside 'with'"),
-    ("warning", "uses:\n  a: {run: x}\n  tell: {run: y, when: failure}\n", "never runs"),
-    ("warning", "uses:\n  a: {run: x}\n  clean: {when: always, steps: [{run: y}]}\n", "starts immediately"),
-    ("warning", "uses:\n  a: {run: x, matrix: {e: [staging, production], exclude: [{e: prod}]}}\n", "nothing is excl"),
-    ("warning", "command: echo build && exit 1\n", "does not run in a shell"),
-    ("warning", "command: echo a > f\n", "does not run in a shell"),
+    (with_condition(".e != 'prod'"), "'prod' is not a valid value"),
+    (with_condition(".e in ['staging', 'prod']"), "'prod' is not a valid value"),
+    (with_condition(".b != ['main', 'master']"), "compared to a list"),
+    (with_condition(".b == ['main', 'master']"), "compared to a list"),
+    (with_condition(".b not in ['main' 'master']"), "nothing between them"),
+    (with_condition(".b not in ['main, master']"), "a single string"),
+    (with_condition(".b != 'main' or .e == 'staging' or .b != 'master'"), "'!=' is always true"),
+    (with_condition(".b == 'main' and .b == 'master'"), "'==' is never true"),
+    (with_condition("'.b == main'"), "quoted twice"),
+    (with_condition(".b == ('main' or 'master')"), "only the first"),
+    (with_condition(".b == 'release/*'"), "is not a wildcard"),
+    ("uses:\n  a: {run: x}\n  b: {env: {A: 1, needs: a}, run: y}\n", "'needs' is inside 'env'"),
+    ("uses:\n  a: [{env: {when: .d == true}, run: y}]\n", "'when' is inside 'env'"),
+    ("uses:\n  a: {env: {when: failure}, steps: [{run: y}]}\n", "'when' is inside 'env'"),
+    ("uses:\n  a: [{with: {when: .d == true}, run: 'y {{ .when }}'}]\n", "'when' is inside 'with'"),
+    ("uses:\n  a: {run: x}\n  tell: {run: y, when: failure}\n", "never runs"),
+    ("uses:\n  a: {run: x}\n  clean: {when: always, steps: [{run: y}]}\n", "starts immediately"),
+    ("uses:\n  a: {run: x, matrix: {e: [staging, production], exclude: [{e: prod}]}}\n", "nothing is excl"),
+    ("command: echo build && exit 1\n", "does not run in a shell"),
+    ("command: echo a > f\n", "does not run in a shell"),
 ]
 MEANT = [
     *map(
@@ -75,10 +75,10 @@ MEANT = [
 ]
 
 
-@pytest.mark.parametrize(("severity", "text", "said"), ODD)
-def test_likely_mistake_is_reported_but_only_warns_in_stored_files(severity: str, text: str, said: str) -> None:
+@pytest.mark.parametrize(("text", "said"), ODD)
+def test_likely_mistake_is_reported_but_only_warns_in_stored_files(text: str, said: str) -> None:
     ((found, message),) = found_in(text)
-    assert (found, said in message) == (severity, True), message
+    assert (found, said in message) == ("error", True), message
     assert found_in(text, is_stored=True) == [("warning", message)]
 
 

@@ -182,7 +182,7 @@ def test_misplaced_key_diagnostic_states_where_the_key_belongs(key: str, what: s
     findings = lint_pipeline(text, actions=None).findings
     assert [each.code for each in findings] == ([] if is_fine else ["misplaced-key"])
     for each in findings:
-        assert each.severity == ("warning" if key in ("priority", "queue") else "error")
+        assert each.severity == "error"
         home = "the whole pipeline" if key in OF_THE_RUN else "a pipeline or a task"
         home += ", or a task under 'tasks'" if key == "concurrency" else ""
         assert each.message == f"'{key}' has no effect in {what}: it belongs to {home}"
@@ -286,14 +286,13 @@ def test_lint_does_not_warn_of_memory_limits_that_are_not_known_yet() -> None:
         assert "no-growth" not in [each.code for each in lint_pipeline(text, actions=library({})).findings]
 
 
-def test_retry_memory_of_a_step_has_no_effect_and_is_a_warning() -> None:
+def test_retry_memory_of_a_step_has_no_effect_and_is_refused() -> None:
     step = "{image: i, run: x, resources: {memory: 1g}, retry: {limit: 2, memory: 2}}"
-    assert codes(f"name: a\nuses: {{main: [{step}]}}\n") == [
-        ("warning", "misplaced-key", "uses.main[0].retry.memory"),
-    ]
-    assert codes(pipeline(step={"retry": {"memory": 2}})) == [
-        ("warning", "misplaced-key", "pipelineTasks[0].steps[0].retry.memory")
-    ]
+    for text, path in (
+        (f"name: a\nuses: {{main: [{step}]}}\n", "uses.main[0].retry.memory"),
+        (pipeline(step={"retry": {"memory": 2}}), "pipelineTasks[0].steps[0].retry.memory"),
+    ):
+        assert [(one.code, one.path) for one in lint_pipeline(text, actions=None).errors] == [("misplaced-key", path)]
 
 
 # --- agent -----------------------------------------------------------------------------------------------------

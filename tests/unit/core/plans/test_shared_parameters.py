@@ -40,7 +40,7 @@ def test_parameters_that_steps_share_are_stored_once() -> None:
 
 
 def test_a_displayed_plan_is_the_same_with_and_without_shared_parameters() -> None:
-    text = steps(3, pipelineTasks=None)
+    text = steps(3)
     apart = build_plan(text, actions=library({}), may_share=False).plan
     shared = build_plan(text, actions=library({})).plan
     assert not apart.tasks[0].parameters

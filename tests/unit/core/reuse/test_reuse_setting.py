@@ -12,7 +12,7 @@ from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.plans.reuse import Reuse
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit, errors_at, plan_at
-from tests.support.core.definition.documents import library, only_task, plan_of
+from tests.support.core.definition.documents import library, only_task, plan_of, planned_as_stored
 
 
 def a_file(keys: str, top: str = "", run: str = "make") -> str:
@@ -147,8 +147,8 @@ def test_pipeline_with_side_effects_needs_a_task_that_is_never_reused(
 
 
 @pytest.mark.parametrize("effects", ["sends mail", "[mail]", "failure", "'a ==='", ".psuh"])
-def test_invalid_effects_are_a_warning_and_count_as_true(effects: str) -> None:
+def test_invalid_effects_are_refused_and_count_as_true_if_stored(effects: str) -> None:
     action = f"name: A\nimage: alpine\nwith: {{push: false}}\neffects: {effects}\nrun: ship"
-    assert [one.code for one in build_plan(action, actions=library({})).findings] == ["bad-effects"]
+    assert [one.code for one in planned_as_stored(action).findings] == ["bad-effects"]
     found = lint_pipeline("name: CI\ntasks: {main: {reuse: true, dep: A}}", actions=library({"A": action}))
     assert [one.code for one in found.errors] == ["not-reusable"]

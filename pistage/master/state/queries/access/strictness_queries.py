@@ -10,7 +10,6 @@ from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.machine.strictness import strict_sql
 from pistage.core.plans.secrets import secret_uses_of, stored_name_of
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries.run_queries import WARNINGS
 
 # In all queries of this module that use ?1, it is the project.
 
@@ -36,17 +35,6 @@ SELECT id FROM latest WHERE id IS NOT NULL ORDER BY id DESC LIMIT 200
 _RECENT_TASKS: Final = f"""
 SELECT DISTINCT run.repository, {SPEC} AS spec FROM run JOIN task ON task.run_id = run.id
 WHERE run.id IN (SELECT value FROM json_each(?)) AND instr({SPEC}, '"secrets"') LIMIT 2000
-"""
-# The inner queries find each pipeline's latest run of a branch or tag that is not a retry, and keep the newest 200.
-_RECENT_WARNINGS: Final = f"""
-SELECT repository, git_file, {WARNINGS} FROM run WHERE id IN (
-  SELECT (
-    SELECT MAX(id) FROM run INDEXED BY run_of_branch_or_tag
-    WHERE project = ?1 AND name = pipeline.name
-      AND repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL
-  ) FROM pipeline WHERE project = ?1 ORDER BY 1 DESC LIMIT 200
-)
-ORDER BY repository, git_file
 """
 # An agent that has a list of projects (`given.projects`) serves only those projects. An agent without a list is shared,
 # and serves the projects that have `uses_shared_agents`. That setting defaults to true if the project has no row.
@@ -79,14 +67,6 @@ async def repositories_by_secret(snapshot: Snapshot, project: str) -> dict[str, 
         for use in secret_uses_of(json.loads(spec), late_values=None):
             found.setdefault(stored_name_of(use.name), set()).add(repository)
     return found
-
-
-async def recent_warnings(snapshot: Snapshot, project: str) -> list[Row]:
-    """Return the repository, pipeline file and warnings of the latest run of each pipeline in a project.
-
-    Pull request runs and retries are ignored.
-    """
-    return await snapshot.rows(_RECENT_WARNINGS, (project,))
 
 
 async def forges_in_use(snapshot: Snapshot, project: str) -> list[Row]:

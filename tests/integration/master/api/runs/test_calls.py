@@ -36,7 +36,7 @@ tasks:
 LARGE = f"""
 name: Root
 tasks:
-  each: {{matrix: {{n: {list(range(120))}}}, max_parallel: 1, call: Chain}}
+  each: {{matrix: {{n: {list(range(120))}}}, max_parallel: 1, call: Chain, with: {{n: '{{{{ .matrix.n }}}}'}}}}
   last: {{needs: each, call: Chain}}
 """
 

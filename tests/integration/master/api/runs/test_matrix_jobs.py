@@ -28,7 +28,7 @@ async def counted(api: Api) -> Any:
 
 
 async def test_task_counts_and_logs_of_a_matrix_come_from_its_jobs(tmp_path: Path) -> None:
-    async with a_master(tmp_path) as api, an_agent(api, features=("outputs", "matrix")) as (agent, _):
+    async with a_master(tmp_path) as api, an_agent(api, features=("outputs", "matrix", "release_0_8")) as (agent, _):
         run = await api.submit(TEXT)
         legs = [await agent.receive(wire.Assign) for _ in range(2)]
         assert await counted(api) == {"running": 2, "pending": 1}

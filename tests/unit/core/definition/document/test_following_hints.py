@@ -150,7 +150,7 @@ CASES = [
     Case("task", "always finally on_exit after_script", "[x]", "when: always",
          lambda f: f.step.when == "always", "step"),
     Case("task", "on_failure on_error handler_on", "[x]", "when: failure", lambda f: f.step.when == "failure", "step"),
-    Case("task", "trigger_rule", "all_done", "when: always", lambda f: f.task.when == "always"),
+    Case("task", "trigger_rule", "all_done", "when: always", lambda f: f.task.when == "always", "later"),
     Case("task", "on_success", "[x]", "in a last step", lambda f: f.step.when == "success", "command", "run: x"),
     Case("task", "before_script install", "[x]", "in a first step"),
     Case("task", "depends_on depends deps dependencies requires runAfter waitFor upstream", "[build]", "needs: [build]",
@@ -258,7 +258,7 @@ CASES = [
     Case("task", "approval approvals manual block", "true", "approve: true", lambda f: f.task.approval),
     # Keys that are only warnings.
     Case("task", "type", "approval", "approve: true", lambda f: f.task.approval),
-    Case("file", "version kind", "2", "it can be left out", is_unchanged, written=""),
+    Case("file", "version kind", "2", "remove it", is_unchanged, written=""),
     Case("task", "interruptible", "true", "concurrency: {overflow: cancel-old}",
          lambda f: f.plan.concurrency.overflow == "cancel-old", "file"),
     Case("step", "displayName", "A", "use 'name'", lambda f: f.step.name == "A", written="name: A"),

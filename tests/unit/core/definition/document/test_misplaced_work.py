@@ -92,21 +92,19 @@ CORRECT = [
 @pytest.mark.parametrize(("text", "line"), LOST)
 def test_misplaced_command_or_guard_is_an_error_but_a_warning_in_a_stored_file(text: str, line: int) -> None:
     assert [one.line for one in lint_pipeline(text, actions=ACTIONS).errors] == [line]
-    stored = build_plan(text, actions=ACTIONS, is_stored=True, rejects_unknown_keys=True)
+    stored = build_plan(text, actions=ACTIONS, is_stored=True)
     assert line in [one.line for one in stored.findings]
 
 
 @pytest.mark.parametrize("text", HARMLESS)
-def test_harmless_key_is_an_error_only_in_a_strict_project(text: str) -> None:
-    (warning,) = build_plan(text, actions=ACTIONS).findings
-    assert [one.path for one in lint_pipeline(text, actions=ACTIONS, rejects_unknown_keys=True).errors] == [
-        warning.path
-    ]
+def test_key_that_only_looks_like_a_note_is_an_error_unless_the_file_is_stored(text: str) -> None:
+    (warning,) = build_plan(text, actions=ACTIONS, is_stored=True).findings
+    assert [one.path for one in lint_pipeline(text, actions=ACTIONS).errors] == [warning.path]
 
 
 @pytest.mark.parametrize("text", CORRECT)
 def test_valid_names_and_data_that_resemble_keys_get_no_diagnostics(text: str) -> None:
-    assert build_plan(text, actions=ACTIONS, rejects_unknown_keys=True).findings == ()
+    assert build_plan(text, actions=ACTIONS).findings == ()
 
 
 @pytest.mark.parametrize(
@@ -118,14 +116,25 @@ def test_valid_names_and_data_that_resemble_keys_get_no_diagnostics(text: str) -
         (task("run: make", "matrix:", "  a: [b]", "  approve: [true, false]"), 8),
         (task("run: make", "with:", "  a: b", "  licences: {run: exit 1}"), 8),
         (task("image: plugin", "settings:", "  a: b", "  approve: true"), 8),
-        (task("run: |", "  cat <<END", "  when: failure"), 7),
-        (task("run: |", '  echo "{{ "a #b" }}', '  when: now"'), 7),
         (task("run:", "  tar czf", "  - src"), 6),
         (task("command:", "- make", "  check"), 6),
+    ],
+)
+def test_an_ambiguous_line_is_refused_until_quotes_decide_it(text: str, line: int) -> None:
+    errors = lint_pipeline(text, actions=ACTIONS).errors
+    assert {one.line for one in errors} == {line}
+    assert any("quotes" in str(one.hint) for one in errors)
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        (task("run: |", "  cat <<END", "  when: failure"), 7),
+        (task("run: |", '  echo "{{ "a #b" }}', '  when: now"'), 7),
         (task("language: python", "script: |", "  print(1)", "  when: always"), 8),
     ],
 )
-def test_an_ambiguous_line_gets_a_warning(text: str, line: int) -> None:
+def test_a_line_of_text_that_resembles_a_key_gets_a_warning(text: str, line: int) -> None:
     assert {one.line for one in build_plan(text, actions=ACTIONS).findings} == {line}
 
 

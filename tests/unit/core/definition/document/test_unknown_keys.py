@@ -12,7 +12,7 @@ from pistage.core.definition import Catalogue, build_plan, lint_pipeline
 from pistage.core.definition.inputs import parsing
 from pistage.core.definition.inputs.parsing import INPUT, ITEMS
 from pistage.errors import PistageError, closest_match
-from tests.support.core.definition.documents import library, only_step, plan_of, planned, refused
+from tests.support.core.definition.documents import library, only_step, plan_of, planned, planned_as_stored, refused
 from tests.support.paths import ROOT
 
 LEAF = "name: a\nimage: i\nrun: x\n"
@@ -125,16 +125,16 @@ def test_a_misplaced_key_is_reported_with_its_right_place(text: str, expected: s
     assert expected in said(text)
 
 
-def test_title_key_on_a_step_or_task_is_only_a_warning() -> None:
+def test_title_key_on_a_step_or_task_is_misplaced() -> None:
     for text in (in_step("title"), in_group("title")):
-        assert [(one.severity, one.code) for one in planned(text).findings] == [("warning", "misplaced-key")]
+        assert [(one.severity, one.code) for one in planned_as_stored(text).findings] == [("warning", "misplaced-key")]
 
 
 @pytest.mark.parametrize("key", ["id", "comment", "comments", "notes", "owner", "version", "x-team", "x-needs", "说明"])
-def test_unknown_key_used_as_a_comment_is_accepted(key: str) -> None:
+def test_note_needs_the_prefix_of_custom_keys(key: str) -> None:
     for text in (in_step(key), in_group(key), f"{LEAF}{key}: 1\n"):
-        findings = planned(text).findings
-        assert [(one.severity, one.code) for one in findings] == [("warning", "unknown-key")] * (key[:2] != "x-")
+        findings = lint_pipeline(text, actions=None).findings
+        assert [(one.severity, one.code) for one in findings] == [("error", "unknown-key")] * (key[:2] != "x-")
 
 
 @pytest.mark.parametrize(
@@ -148,13 +148,12 @@ def test_unknown_key_used_as_a_comment_is_accepted(key: str) -> None:
 )
 def test_typo_in_the_key_separator_is_rejected(keys: str, hint: str) -> None:
     text = f"name: a\nimage: i\nuses:\n  a: {{run: x}}\n  b: {{run: deploy, {keys}}}\n"
-    (finding,) = lint_pipeline(text, actions=None).errors
-    assert hint in str(finding.hint)
+    assert hint in str(lint_pipeline(text, actions=None).errors[-1].hint)
     assert lint_pipeline(text, actions=None, is_stored=True).is_ok
 
 
-def test_a_misspelt_key_without_a_value_is_only_a_warning() -> None:
-    assert {one.severity for one in planned(in_step("if", "")).findings} == {"warning"}
+def test_a_misspelt_key_is_refused_even_without_a_value() -> None:
+    assert {one.severity for one in planned_as_stored(in_step("if", "")).findings} == {"warning"}
 
 
 def test_misspelt_key_in_a_stored_file_is_only_a_warning() -> None:
@@ -186,7 +185,7 @@ def test_json_pipeline_needs_a_name_only_if_it_has_a_trigger() -> None:
 @pytest.mark.parametrize(
     ("text", "severity", "expected"),
     [
-        ("name: a\nimage: i\nrun: |\n  #!/bin/bash\n  make\n", "warning", "first line names bash"),
+        ("name: a\nimage: i\nrun: |\n  #!/bin/bash\n  make\n", "error", "first line names bash"),
         ("name: a\nimage: i\nrun: ['#!/usr/bin/env python3', 'print(1)']\n", "error", "first line names python"),
         ("name: a\nimage: 'alpine,3'\nrun: make\n", "error", "it contains ','"),
     ],
@@ -221,7 +220,7 @@ def test_a_misspelt_action_is_refused_with_a_suggestion() -> None:
 def test_top_level_tags_are_not_mistaken_for_agent_labels(key: str) -> None:
     text = f"name: a\nimage: i\nrun: x\n{key}: [daily]\n"
     (finding,) = lint_pipeline(text, actions=None).findings
-    assert (finding.severity, finding.message) == ("warning", f"'{key}' is not recognized in a pipeline file")
+    assert (finding.severity, finding.message) == ("error", f"'{key}' is not recognized in a pipeline file")
     assert "'x-'" in finding.hint
     assert not lint_pipeline(text.replace(key, f"x-{key}"), actions=None).findings
 
@@ -270,7 +269,7 @@ SEE_REFERENCE = "see docs/reference/pipeline-keys.md for all keys; custom keys s
 
 def only_hint(text: str) -> str:
     (finding,) = lint_pipeline(text, actions=None).findings
-    assert (finding.code, finding.severity) == ("unknown-key", "warning")
+    assert (finding.code, finding.severity) == ("unknown-key", "error")
     return str(finding.hint)
 
 

@@ -15,7 +15,14 @@ from pistage.core import limits
 from pistage.core.definition import Inputs, check_inputs, declared_inputs, inputs_schema, lint_pipeline
 from pistage.core.definition.templates.values import Number
 from pistage.errors import Code, PistageError
-from tests.support.core.definition.documents import library, only_step, plain, plan_of, planned, refused
+from tests.support.core.definition.documents import (
+    library,
+    only_step,
+    plain,
+    plan_of,
+    planned_as_stored,
+    refused,
+)
 
 DEPLOY = """
 name: Deploy
@@ -224,16 +231,15 @@ def test_value_and_its_string_form_give_the_same_plan() -> None:
 
 @pytest.mark.parametrize(("given", "written"), [("1.50", "1.50"), (" .5 ", "0.5"), ("+3", "3"), ("0x10", "16")])
 def test_numbers_keep_their_spelling_if_it_is_valid_json(given: str, written: str) -> None:
-    text = (
-        "name: a\nimage: i\ninputs: {n: {type: number}, l: {type: list, items: number}}\nrun: echo {{ .n }} {{ .l }}\n"
-    )
+    inputs = "{n: {type: number}, l: {type: list, items: number}}"
+    text = f"name: a\nimage: i\ninputs: {inputs}\n" + "run: echo {{ .n }} {{ .l | raw }}\n"
     assert only_step(text, n=given, l=given).script == f"echo {written} [{written}]"
 
 
-def test_a_required_input_with_a_default_may_be_omitted() -> None:
+def test_a_required_input_with_a_default_is_refused_unless_stored() -> None:
     text = "name: a\nimage: i\ninputs: {x: {required: true, default: y}}\nrun: echo {{ .x }}\n"
-    assert [finding.code for finding in planned(text).findings] == ["no-effect"]
-    assert only_step(text).script == "echo y"
+    assert [finding.code for finding in planned_as_stored(text).findings] == ["conflicting-keys"]
+    assert [step.script for step in planned_as_stored(text).plan.tasks[0].steps()] == ["echo y"]
     assert (lint_pipeline(text, actions=None).parameters_needed, inputs_schema(text)["required"]) == ((), [])
 
 
@@ -386,8 +392,8 @@ def test_values_are_not_checked_against_a_faulty_declaration() -> None:
     assert [finding["path"] for finding in refused(text, None, {"z": 1})] == ["inputs.x.default"]
 
 
-def test_a_template_in_a_default_is_not_rendered_and_gets_a_warning() -> None:
-    result = planned(
+def test_a_template_in_a_default_is_refused_and_not_rendered_if_stored() -> None:
+    result = planned_as_stored(
         "name: a\nimage: i\ninputs: {x: {default: '{{ .y }}'}, y: {}}\nrun: echo {{ .x }}\n", None, {"y": 1}
     )
     assert [finding.code for finding in result.findings] == ["literal-template"]

@@ -21,7 +21,7 @@ from pistage.core.plans.plan import (
     Task,
     Volume,
 )
-from tests.support.core.definition.documents import only_step, only_task, plan_of, planned, refused
+from tests.support.core.definition.documents import only_step, only_task, plan_of, planned_as_stored, refused
 
 
 def leaf(extra: str) -> Task:
@@ -194,7 +194,7 @@ def test_a_timeout_is_retried_only_if_asked_for() -> None:
     (plain,), (asked,) = (only_task(step % retry).steps() for retry in ("2", "{limit: 2, on: [timeout]}"))
     assert (plain.retries, plain.retried) == (2, (FailureClass.FAILURE, FailureClass.OOM))
     assert (asked.retries, asked.retried) == (2, (FailureClass.TIMEOUT,))
-    (finding,) = planned(step % "{limit: 2, on: [lost]}").findings
+    (finding,) = planned_as_stored(step % "{limit: 2, on: [lost]}").findings
     assert finding.message == "a step is only retried after failure, oom or timeout"
 
 
@@ -286,7 +286,9 @@ def test_variables_that_start_with_pistage_are_reserved(name: str) -> None:
 
 
 def test_priority_and_queue_are_set_in_the_plan() -> None:
-    result = planned("name: a\npriority: 7\nqueue: fast\nuses: {main: {priority: 3, steps: [{image: i, run: x}]}}\n")
+    result = planned_as_stored(
+        "name: a\npriority: 7\nqueue: fast\nuses: {main: {priority: 3, steps: [{image: i, run: x}]}}\n"
+    )
     assert (result.plan.priority, result.plan.queue) == (7, "fast")
     assert [finding.code for finding in result.findings] == ["misplaced-key"]
 

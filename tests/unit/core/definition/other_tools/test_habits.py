@@ -10,10 +10,10 @@ HEAD = "on: {push: true}\nimage: alpine\n"
 OWN_KEYS = "image: node, cache: {paths: [/root/.npm], key: node}, artifacts: {report: report.html}"
 
 
-def findings_of(text: str, *, is_strict: bool = False, called: str = "") -> tuple[Finding, ...]:
+def findings_of(text: str, *, called: str = "") -> tuple[Finding, ...]:
     commit = a_commit(text)
     commit = replace(commit, files={**commit.files, ".pistage/lib/a.yaml": called.encode()})
-    return lint_pipeline(text, actions=None, commit=commit, rejects_unknown_keys=is_strict).findings
+    return lint_pipeline(text, actions=None, commit=commit).findings
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,8 @@ def test_layout_of_another_tool_gets_only_the_errors_that_apply(text: str, messa
 def test_following_the_hint_for_a_value_of_another_tool_fixes_the_file(keys: str, hint: str, corrected: str) -> None:
     def file_with(lines: str) -> str:
         indented = "".join(f"    {line}\n" for line in lines.splitlines())
-        return f"{HEAD}tasks:\n  first: {{run: ls}}\n  second:\n    run: ls\n{indented}"
+        needs = "    needs: first\n" * lines.startswith("when")
+        return f"{HEAD}tasks:\n  first: {{run: ls}}\n  second:\n{needs}    run: ls\n{indented}"
 
     found = findings_of(file_with(keys))
     assert found and all(hint in str(one.hint) for one in found), found
@@ -93,10 +94,8 @@ def with_step(step: str) -> str:
         "{language: python, script: 'print(input())', stdin: '${{ matrix.suite }}'}",
     ],
 )
-def test_expression_that_gives_a_wrong_string_is_an_error_only_in_a_strict_project(step: str) -> None:
-    for is_strict, severity in ((True, "error"), (False, "warning")):
-        found = findings_of(with_step(step), is_strict=is_strict)
-        assert [one.severity for one in found if one.code == "github-expression"] == [severity]
+def test_expression_that_gives_a_wrong_string_is_an_error(step: str) -> None:
+    assert [one.severity for one in findings_of(with_step(step)) if one.code == "github-expression"] == ["error"]
 
 
 @pytest.mark.parametrize(
@@ -112,17 +111,17 @@ def test_expression_that_gives_a_wrong_string_is_an_error_only_in_a_strict_proje
         "{language: python, script: 'print(f\"${{{3}}}\")'}",
     ],
 )
-def test_intended_dollar_is_no_error_in_a_strict_project(step: str) -> None:
-    assert [one for one in findings_of(with_step(step), is_strict=True) if one.severity == "error"] == []
+def test_intended_dollar_is_no_error(step: str) -> None:
+    assert [one for one in findings_of(with_step(step)) if one.severity == "error"] == []
 
 
-def test_expression_in_a_called_file_is_an_error_in_a_strict_project() -> None:
+def test_expression_in_a_called_file_is_an_error() -> None:
     called = "with: {inputs: {a: 1}}\nrun: echo ${{ inputs.a }}\n"
-    found = findings_of(with_step("dep: ./lib/a.yaml"), is_strict=True, called=called)
+    found = findings_of(with_step("dep: ./lib/a.yaml"), called=called)
     errors = [(one.code, one.action, one.line) for one in found if one.severity == "error"]
     assert errors == [("github-expression", ".pistage/lib/a.yaml", 2)]
 
 
-def test_registered_file_with_an_expression_keeps_running_in_a_strict_project() -> None:
+def test_registered_file_with_an_expression_keeps_running() -> None:
     text = "name: a\nimage: i\ntasks: {a: {matrix: {b: [c]}, run: 'echo ${{ matrix.b }}'}}"
-    assert lint_pipeline(text, actions=None, is_stored=True, rejects_unknown_keys=True).is_ok
+    assert lint_pipeline(text, actions=None, is_stored=True).is_ok

@@ -114,8 +114,8 @@ def test_template_name_of_another_tool_gets_its_equivalent(text: str, hint: str)
     text = f"name: a\nimage: alpine\nrun: x\n{text}\n"
     assert hint in " ".join(findings_in(text).values())
     (warned,) = lint_pipeline(text, actions=None).findings
-    code = "github-expression" if "${{" in text else "foreign-name"
-    assert (warned.severity, warned.code) == ("warning", code) and hint in str(warned.hint)
+    expected = ("error", "github-expression") if "${{" in text else ("warning", "foreign-name")
+    assert (warned.severity, warned.code) == expected and hint in str(warned.hint)
 
 
 def test_file_type_detection_takes_linear_time() -> None:
@@ -189,9 +189,9 @@ def test_broken_file_without_a_name_gets_a_syntax_error() -> None:
 @pytest.mark.parametrize(
     "command", ["echo v=1 >>$GITHUB_OUTPUT", "echo ::set-output name=v::1", 'echo a >>"${GITHUB_ENV}"']
 )
-def test_script_that_writes_github_output_files_gets_a_warning(command: str) -> None:
-    (warned,) = lint_pipeline(f"name: a\nimage: alpine\nrun: |\n  {command}\n", actions=None).findings
-    assert (warned.severity, warned.code) == ("warning", "foreign-name")
+def test_script_that_writes_github_output_files_is_refused(command: str) -> None:
+    (found,) = lint_pipeline(f"name: a\nimage: alpine\nrun: |\n  {command}\n", actions=None).findings
+    assert (found.severity, found.code) == ("error", "foreign-name")
 
 
 @pytest.mark.parametrize("command", ["add-mask", "error", "warning", "notice"])

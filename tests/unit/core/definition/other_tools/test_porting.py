@@ -177,9 +177,23 @@ def test_expression_without_an_equivalent_is_not_translated(expression: str) -> 
         ("script: 'f\"${{a + b}}\"', language: python", ""),
     ],
 )
-def test_syntax_that_another_tool_would_expand_gets_a_warning(keys: str, expected: str) -> None:
+def test_syntax_that_another_tool_would_expand_is_reported(keys: str, expected: str) -> None:
     text = f"{{name: a, with: {{who: b}}, uses: {{env: {{matrix: {{v: [1]}}, {keys}}}}}}}"
     named = [one for one in findings(text) if one.code in {"foreign-name", "github-expression"}]
-    assert [(one.severity, expected in f"{one.message} {one.hint}") for one in named] == [("warning", True)] * bool(
-        expected
-    )
+    assert [expected in f"{one.message} {one.hint}" for one in named] == [True] * bool(expected)
+
+
+@pytest.mark.parametrize(
+    ("keys", "severity"),
+    [
+        ("run: 'ls $GITHUB_WORKSPACE'", "error"),
+        ("run: x, env: {PATH: '$PATH:/opt'}", "error"),
+        ("run: 'tar cf ${CI_COMMIT_SHA:-a}'", "warning"),
+        ("run: 'test -z \"$CI_COMMIT_SHA\"'", "warning"),
+        ("script: 'os.getenv(\"DRONE_TAG\")', language: python", "warning"),
+        ("image: p, settings: {tags: [a, $CI_COMMIT_TAG]}", "warning"),
+    ],
+)
+def test_variable_of_another_tool_is_an_error_if_the_step_depends_on_it(keys: str, severity: str) -> None:
+    found = findings(f"{{name: a, tasks: {{a: {{{keys}}}}}}}")
+    assert [one.severity for one in found if one.code == "foreign-name"] == [severity]

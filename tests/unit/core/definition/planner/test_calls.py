@@ -11,7 +11,7 @@ from pistage.core.definition.planner.path_filters import LastResult, with_skips
 from pistage.core.plans import deployment_tests
 from pistage.errors import PistageError
 from tests.support.core.definition.commits import a_commit, errors_at, plan_at
-from tests.support.core.definition.documents import library, plan_of, planned, refused
+from tests.support.core.definition.documents import library, plan_of, planned, planned_as_stored, refused
 
 LIB = """
 name: Lib
@@ -67,23 +67,31 @@ LISTED = "l: {run: x, outputs: {all: {type: list}}}, c: {needs: l, call: Lib, ma
     ],
 )
 def test_a_call_that_cannot_keep_its_meaning_is_refused(tasks: str, callee: str, message: str) -> None:
-    first = next(one for one in refused(root(tasks), {"Lib": callee}) if one["severity"] == "error")
+    errors = (one for one in refused(root(tasks), {"Lib": callee}) if one["severity"] == "error")
+    first = next(one for one in errors if one["code"] != "unused-matrix")
     assert message in str(first.values()).replace("\\'", "'")
 
 
 @pytest.mark.parametrize("values", ["[eu, us]", "'{{ .needs.l.outputs.all }}'"])
-def test_matrix_that_passes_no_value_to_its_items_gets_a_warning_whose_hint_works(values: str) -> None:
+def test_matrix_that_passes_no_value_to_its_items_is_refused_with_a_hint_that_works(values: str) -> None:
     text = root("l: {run: x, outputs: {all: {type: list}}}, c: {needs: l, call: Lib, matrix: {n: %s}, %s}")
     callee = {"Lib": LIB.replace("'make {{ .n }}'", "'make $PISTAGE_PARAM_N'")}
     for given in ("", "with: {n: matrix}"):
-        [warning] = planned(text % (values, given), callee).findings
+        [warning] = planned_as_stored(text % (values, given), callee).findings
         assert (warning.code, warning.hint) == ("unused-matrix", "add with: {n: '{{ .matrix.n }}'}")
     assert not planned(text % (values, warning.hint.removeprefix("add ")), callee).findings
 
 
-def test_equal_items_that_are_written_in_the_file_get_a_warning() -> None:
+def test_equal_items_that_are_written_in_the_file_are_refused() -> None:
     text = root("c: {call: Lib, matrix: {n: [eu, us, eu]}, with: {n: '{{ .matrix.n }}'}}")
-    assert ["its 3 items count as 2" in one.message for one in planned(text, {"Lib": LIB}).findings] == [True]
+    assert [one.code for one in planned_as_stored(text, {"Lib": LIB}).findings] == ["merged-items"]
+
+
+def test_equal_items_of_a_parameter_each_get_a_call() -> None:
+    text = root("c: {call: Lib, matrix: {n: '{{ .all }}'}, with: {n: '{{ .matrix.n }}'}}")
+    tasks = planned(text, {"Lib": LIB}, {"all": [10, 20, 10]}).plan.tasks
+    scripts = [step.script for task in tasks if task.name.endswith("/build") for step in task.steps()]
+    assert scripts == ["make 10", "make 20", "make 10"]
 
 
 def test_only_masters_that_know_computed_lists_get_them() -> None:
@@ -124,7 +132,7 @@ def test_untrusted_text_stays_refused_in_run(given: str) -> None:
         ("checkout: false", LIB, True),
         ("with: {n: x}", LIB, False),
         ("checkout: false, needs: a, files: [a.x]", LIB, False),
-        ("checkout: false, with: {n: '; env'}", LIB, False),
+        ("checkout: false, with: {n: '; env'}", LIB.replace("{{ .n }}", "{{ .n | raw }}"), False),
         ("checkout: false", LIB.replace("outputs: [size, id]", "cache: {key: k, paths: [dist]}"), False),
     ],
 )
@@ -136,7 +144,8 @@ def test_only_an_isolated_action_requests_its_bound_secrets(keys: str, callee: s
 
 @pytest.mark.parametrize(("failed", "running"), [("", {"c:web"}), ("c:api/ship", {"c:api", "c:web"})])
 def test_paths_skip_the_tasks_of_an_item_together(failed: str, running: set[str]) -> None:
-    text = root("c: {call: Lib, matrix: {n: [api, web]}, paths: ['{{ .matrix.n }}/**']}", "on: push")
+    text = root("c: {call: Lib, matrix: {n: [api, web]}, with: {n: 'N'}, paths: ['N/**']}", "on: push")
+    text = text.replace("'N", "'{{ .matrix.n }}")
     plan = plan_at(a_commit(text), {"Lib": LIB}, has_fingerprints=True)
     about = {"run_id": "r", "title": "CI#1", "commit": "b" * 40}
     results = {

@@ -324,10 +324,10 @@ def test_small_file_that_expands_to_a_huge_plan_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("word", ["no", "Off", "n"])
-def test_truthy_value_such_as_no_or_off_gets_a_warning(word: str) -> None:
+def test_truthy_value_such_as_no_or_off_is_refused(word: str) -> None:
     text = f"name: a\nimage: i\nrun: x\nwith: {{publish: {word}}}\nwhen: .publish\n"
     (finding,) = lint_pipeline(text, actions=None).findings
-    assert (finding.code, finding.hint) == ("odd-condition", "use the value false to skip it")
+    assert (finding.severity, finding.code) == ("error", "odd-condition")
 
 
 def test_crlf_in_a_json_string_does_not_reach_the_shell() -> None:

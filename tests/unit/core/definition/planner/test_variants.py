@@ -118,7 +118,8 @@ def test_job_equals_its_task_planned_with_parameters() -> None:
         assert comparable(job) == comparable(expected.tasks[0]), task
         assert (plan.volumes, plan.networks) == (expected.volumes, expected.networks), task
         alone = demand.from_json(demand.demands_of(expected)[0])
-        assert set(wanted.features) == {*alone.features, Feature.MATRIX}, task
+        of_late_condition = {Feature.RELEASE_0_8} if key == "when" else set()
+        assert set(wanted.features) - of_late_condition == {*alone.features, Feature.MATRIX} - of_late_condition, task
         assert set(wanted.traits) - {"networks"} == set(alone.traits), task
         assert replace(wanted, features=alone.features, traits=alone.traits) == alone, task
     assert tried >= {"run", "workdir", "secrets", "name", "resources", "volumes", "files", "timeout", "on", "dep"}

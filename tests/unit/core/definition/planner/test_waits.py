@@ -92,11 +92,11 @@ def test_mistakes_are_errors(text: str, message: str) -> None:
         "run: x\n%s",
     ],
 )
-def test_notes_that_earlier_releases_ignored_stay_warnings(shape: str, note: str) -> None:
+def test_notes_that_earlier_releases_ignored_stay_warnings_in_stored_files(shape: str, note: str) -> None:
     text = f"name: P\nimage: busybox\n{shape}"
-    planned = build_plan(text % note, actions={}.get)
+    planned = build_plan(text % note, actions={}.get, is_stored=True)
     assert (planned.plan, len(planned.findings)) == (build_plan(text % "", actions={}.get).plan, 1)
-    assert lint_pipeline(text % note, actions={}.get, rejects_unknown_keys=True).errors
+    assert lint_pipeline(text % note, actions={}.get).errors
 
 
 @pytest.mark.parametrize(
@@ -127,8 +127,9 @@ def test_a_stored_file_keeps_its_wait_and_checks_its_parameters() -> None:
         build_plan(text, actions={}.get, is_stored=True, parameters={"v": "soon"})
 
 
-@pytest.mark.parametrize(("wait", "severity"), [("wait: 1m", "warning"), (RUNS, "error")])
-def test_dep_drops_only_a_delay_and_warns(wait: str, severity: str) -> None:
+@pytest.mark.parametrize(("wait", "if_stored"), [("wait: 1m", "warning"), (RUNS, "error")])
+def test_dep_drops_only_a_delay_and_only_in_a_stored_file(wait: str, if_stored: str) -> None:
     actions = {"Other": ActionText(name="Other", version=1, text=pipeline(f"{wait}, run: x"))}
-    findings = lint_pipeline(pipeline("dep: Other"), actions=actions.get).findings
-    assert [one.severity for one in findings if one.code == "nested-wait"] == [severity]
+    for is_stored, severity in ((False, "error"), (True, if_stored)):
+        findings = lint_pipeline(pipeline("dep: Other"), actions=actions.get, is_stored=is_stored).findings
+        assert [one.severity for one in findings if one.code == "nested-wait"] == [severity]

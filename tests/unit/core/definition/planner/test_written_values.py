@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.core.definition.documents import only_task, planned
+from tests.support.core.definition.documents import only_task, planned_as_stored
 
 HEAD = "name: Job\nimage: alpine\n"
 
@@ -31,5 +31,5 @@ def test_default_time_limits_of_a_task_fit_its_steps(task: str, minutes: tuple[i
 
 
 def test_catch_up_limit_that_the_default_mode_ignores_is_reported() -> None:
-    found = planned(HEAD + "run: x\nschedule: {cron: '@daily', catch_up: {limit: 5}}").findings
+    found = planned_as_stored(HEAD + "run: x\nschedule: {cron: '@daily', catch_up: {limit: 5}}").findings
     assert [one.hint for one in found] == ["add mode: all"]

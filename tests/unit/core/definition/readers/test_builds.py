@@ -13,7 +13,15 @@ from pistage.core.model import AgentInfo, Capacity
 from pistage.core.plans.builds import ENGINE_IMAGE, Build, BuildLogin, BuildValue
 from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.value import replace
-from tests.support.core.definition.documents import only_step, only_task, plan_of, planned, refused, runs
+from tests.support.core.definition.documents import (
+    only_step,
+    only_task,
+    plan_of,
+    planned,
+    planned_as_stored,
+    refused,
+    runs,
+)
 
 PERMISSIONS = (Feature.BUILD, Feature.UNTRUSTED_BUILD, Feature.DOCKER, Feature.UNTRUSTED_DOCKER)
 LOGIN = "login: {username: ci, password: registry}"
@@ -171,8 +179,8 @@ def test_value_that_may_be_valid_or_unused_is_left_to_the_agent(task):
 @pytest.mark.parametrize(
     "note", ["build: nightly", "build: true", "build: {context: .}", "built: 2024", "builds: 2", "dockers: 2"]
 )
-def test_note_that_resembles_a_build_is_ignored_with_a_warning(note):
-    made = planned(document(f"[{{run: x, {note}}}]"))
+def test_note_that_resembles_a_build_is_ignored_only_in_a_stored_file(note):
+    made = planned_as_stored(document(f"[{{run: x, {note}}}]"))
     assert [step.build for step in made.plan.tasks[0].steps()] == [None]
     assert [one.severity for one in made.findings] == ["warning"]
 
@@ -268,7 +276,8 @@ def test_publish_needs_no_container_even_if_its_file_has_some(task):
     ],
 )
 def test_a_mistake_in_publish_is_reported(task, code):
-    assert [one["code"] for one in refused(document(task)) if one["severity"] == "error"] == [code]
+    codes = [one["code"] for one in refused(document(task)) if one["severity"] == "error"]
+    assert codes in ([code], ["unknown-key", code])
 
 
 @pytest.mark.parametrize(

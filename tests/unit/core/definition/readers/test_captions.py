@@ -14,6 +14,7 @@ from pistage.core.field_versions import versions_in
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Plan
 from pistage.core.values.lines import short_line
+from tests.support.core.definition.documents import refused
 
 HEAD = "name: Sales\nimage: alpine\nrun: 'true'\n"
 
@@ -59,9 +60,10 @@ def test_a_parameter_with_a_stored_secret_inside_is_not_in_a_caption() -> None:
         ("title: 'Use {{ .braces }} here'", "missing-parameter"),
     ],
 )
-def test_invalid_title_is_only_a_warning_for_compatibility(text: str, code: str) -> None:
+def test_invalid_title_is_refused_unless_the_file_is_stored(text: str, code: str) -> None:
     given = {"key": "hunter2-of-tests"} if "key" in text else {}
-    made = build_plan(HEAD + text, actions=lambda _: None, parameters=given, has_caption=True, names_secrets=True)
+    assert [one["code"] for one in refused(HEAD + text, None, given)] == [code]
+    made = build_plan(HEAD + text, actions=lambda _: None, parameters=given, has_caption=True, is_stored=True)
     assert [(one.severity, one.code) for one in made.findings] == [("warning", code)]
     assert made.plan.caption is None
 

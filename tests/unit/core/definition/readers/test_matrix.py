@@ -12,6 +12,7 @@ from pistage.core.definition.planner.runtime_expressions import (
     ResolvedTask,
     resolve_task,
 )
+from pistage.core.field_versions import without_rules
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
 from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
@@ -52,7 +53,27 @@ def labels(matrix: str, **outputs: object) -> list[str]:
 def test_each_combination_becomes_a_job_in_order() -> None:
     assert labels("{python: [3.10, '3.12'], os: [a, b]}") == ["3.10,a", "3.10,b", "3.12,a", "3.12,b"]
     assert labels("{python: '{{ .versions }}'}") == ["1.20", "3.10"]
-    assert labels("{a: [x, y, x]}") == ["x", "y"], "the same values are one matrix job"
+
+
+def test_equal_items_of_an_output_each_get_a_job_unless_0_7_0_planned_the_run() -> None:
+    task = task_with("{a: '{{ .needs.list.outputs.tables }}'}")
+    resolved = resolve(task, tables=[10, 20, 10])
+    assert ([leg.label for leg in resolved.legs or ()], resolved.notes) == (["10", "20", "10"], ())
+    earlier = resolve(without_rules(task), tables=[10, 20, 10])
+    assert ([leg.label for leg in earlier.legs or ()], len(earlier.notes)) == (["10", "20"], 1)
+
+
+def test_item_that_the_file_repeats_is_refused() -> None:
+    assert [one["code"] for one in refused(TEXT.replace("MATRIX", "{a: [x, y, x]}"))] == ["merged-items"]
+
+
+@pytest.mark.parametrize("when", [".matrix.a", "{{ .matrix.a }}", ".matrix.a and true", "not .matrix.a or true"])
+def test_runtime_condition_fails_on_a_string_that_means_false(when: str) -> None:
+    task = task_with("{a: '{{ .needs.list.outputs.tables }}'}", when=when)
+    assert resolve(task, tables=["yes", "true"]).skip_reason is None
+    with pytest.raises(ResolutionError, match="the string 'no' is not false"):
+        resolve(task, tables=["no"])
+    assert resolve(without_rules(task), tables=["no"]).skip_reason is None
 
 
 def test_exclude_removes_jobs_and_include_adds_them() -> None:
@@ -271,11 +292,11 @@ def test_lint_warns_about_a_job_with_invalid_values() -> None:
         ("[0.25, 0.5]", ".matrix.v < 0.3", False),
     ],
 )
-def test_version_compared_as_a_number_gets_a_warning(values: str, condition: str, is_odd: bool) -> None:
+def test_version_compared_as_a_number_is_refused(values: str, condition: str, is_odd: bool) -> None:
     found = lint_pipeline(
         TEXT.replace("MATRIX", f"{{v: {values}}}") + f"    when: {condition}\n", actions=None
     ).findings
-    assert [(one.severity, one.code) for one in found] == [("warning", "odd-condition")] * is_odd
+    assert [(one.severity, one.code) for one in found] == [("error", "odd-condition")] * is_odd
 
 
 def test_a_matrix_that_is_skipped_may_have_any_size() -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from pistage.core.plans.plan import PROVIDER_TOKEN
-from tests.support.core.definition.documents import only_step, planned, refused
+from tests.support.core.definition.documents import only_step, planned_as_stored, refused
 
 DOCUMENT = "name: a\nimage: i\ntasks:\n  t:\n    run: x\n    provider_token: {}\n"
 
@@ -30,5 +30,5 @@ def test_a_mistake_is_reported_at_its_position(value: str) -> None:
     assert finding["column"] == text.splitlines()[-1].index("bad") + 1
 
 
-def test_an_unknown_key_gets_a_warning() -> None:
-    assert any("'bad'" in one.message for one in planned(DOCUMENT.format("{bad: 1}")).findings)
+def test_an_unknown_key_is_refused() -> None:
+    assert any("'bad'" in one.message for one in planned_as_stored(DOCUMENT.format("{bad: 1}")).findings)

@@ -8,7 +8,7 @@ import json
 
 import pytest
 
-from pistage.core.definition import lint_pipeline
+from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.demand import demands_of
@@ -111,10 +111,10 @@ def test_todo_is_not_skipped_if_that_could_skip_an_approval() -> None:
 
 @pytest.mark.parametrize("key", ["todo", "TODO", "todos", "compat", "title"])
 @pytest.mark.parametrize("note", ["a note", "[a]", "'{{ x'"])
-def test_older_file_that_used_a_new_key_as_a_comment_keeps_its_meaning(key: str, note: str) -> None:
+def test_stored_file_that_used_a_new_key_as_a_comment_keeps_its_meaning(key: str, note: str) -> None:
     for text in ("run: x\nKEY", "KEY\nuses: {a: [{run: x}]}", "uses: {a: {KEY, steps: [{command: x, KEY}]}}"):
         noted, plain = (f"name: a\n{text.replace('KEY', f'{one}: {note}')}" for one in (key, "x-note"))
-        assert plan_of(noted).tasks == plan_of(plain).tasks
+        assert build_plan(noted, actions={}.get, is_stored=True).plan.tasks == plan_of(plain).tasks
 
 
 def test_a_todo_in_a_called_file_fails_the_calling_task() -> None:

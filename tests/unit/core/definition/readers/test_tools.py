@@ -53,7 +53,7 @@ def test_anything_but_names_and_versions_is_rejected(tools: str) -> None:
 
 def test_note_in_a_stored_action_stays_a_note() -> None:
     actions = {"Old": "name: Old\ntools: {owner: team a, count: 3}\nrun: x"}
-    assert only_step(document("[jq]", "[{dep: Old}]"), actions).tools == ()
+    assert only_step("name: a\ntasks: {a: [{dep: Old}]}", actions).tools == ()
 
 
 def test_steps_inherit_tools_except_builds_plugins_and_actions_with_an_image() -> None:

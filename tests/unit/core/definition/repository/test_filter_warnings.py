@@ -4,7 +4,7 @@ import pytest
 
 from pistage.core.definition import Finding, lint_pipeline
 from pistage.core.definition.source.event_matching import reason_for_no_run
-from tests.support.core.definition.commits import a_commit, plan_at
+from tests.support.core.definition.commits import a_commit, errors_at, plan_at
 
 WORK = "uses: {test: {image: i, run: x}}\n"
 
@@ -56,9 +56,10 @@ def findings_of(on: str) -> tuple[Finding, ...]:
         ("{push: false, tag: false, pull_request: false, paths: src}", "set one to true"),
     ],
 )
-def test_filter_that_cannot_match_gets_a_warning_with_a_hint(on: str, hint: str) -> None:
+def test_filter_that_cannot_match_is_refused_with_a_hint(on: str, hint: str) -> None:
     (found,) = findings_of(on)
-    assert found.severity == "warning" and found.path.startswith("on") and hint in str(found.hint)
+    assert found.path.startswith("on") and hint in str(found.hint)
+    assert found.severity == ("warning" if hint == "set one to true" else "error"), "false does what it says"
 
 
 @pytest.mark.parametrize(
@@ -89,9 +90,15 @@ def test_each_odd_pattern_is_reported_at_its_line() -> None:
 
 def test_the_paths_of_a_task_are_checked_too() -> None:
     (found,) = lint_pipeline("on: push\nuses: {test: {image: i, run: x, paths: src docs}}\n", actions=None).findings
-    assert (found.severity, found.path) == ("warning", "uses.test.paths")
+    assert (found.severity, found.path) == ("error", "uses.test.paths")
 
 
-def test_branch_with_a_suspicious_name_still_runs() -> None:
-    commit = a_commit(f"on: {{push: origin/main}}\n{WORK}", branch="origin/main")
+def test_filter_that_cannot_match_fails_the_run_of_any_push() -> None:
+    commit = a_commit(f"on: {{push: origin/main}}\n{WORK}", branch="main")
+    assert reason_for_no_run(commit) is None
+    assert [one.code for one in errors_at(commit)] == ["never-matches"]
+
+
+def test_branch_with_a_suspicious_name_runs_with_a_character_class() -> None:
+    commit = a_commit(f"on: {{push: '[o]rigin/main'}}\n{WORK}", branch="origin/main")
     assert reason_for_no_run(commit) is None and not plan_at(commit).refusal

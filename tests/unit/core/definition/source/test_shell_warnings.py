@@ -1,12 +1,12 @@
-"""Tests of warnings about commands that the shell or YAML interprets differently than they appear."""
+"""Tests of diagnostics for commands that the shell or YAML interprets differently than they appear."""
 
 import pytest
 
-from tests.support.core.definition.documents import planned
+from pistage.core.definition import lint_pipeline
 
 
 def codes(run: str) -> set[str]:
-    return {finding.code for finding in planned(f"name: W\nimage: a\nrun: {run}\n").findings}
+    return {finding.code for finding in lint_pipeline(f"name: W\nimage: a\nrun: {run}\n", actions=None).findings}
 
 
 @pytest.mark.parametrize(
@@ -16,12 +16,14 @@ def codes(run: str) -> set[str]:
         ("cd src\n  make\n  make test", "joined-lines"),
         ('echo "a #b"', "cut-command"),
         ("echo it's # fine", "cut-command"),
+        ('echo "{{ .a | q }}"', "quoted-twice"),
+        ("echo {{ .a | q }} 'and {{ .a | q }}'", "quoted-twice"),
         ("echo\u00a0hi", "odd-character"),
         ("ls \u2014all", "odd-character"),
         ("git commit -m \u201cfix it\u201d", "odd-character"),
     ],
 )
-def test_a_misleading_shell_command_gets_a_warning(run: str, code: str) -> None:
+def test_a_misleading_shell_command_is_reported(run: str, code: str) -> None:
     assert codes(run) == {code}
 
 
@@ -35,6 +37,9 @@ def test_a_misleading_shell_command_gets_a_warning(run: str, code: str) -> None:
         "echo hi  # says hi",
         "echo \u2014 caf\u00e9 \u4f60\u597d",
         "|\n  echo 'a #b'",
+        'echo "it\'s" {{ .a | q }}',
+        'ssh host "rm {{ .a | q }}"',
+        "echo 'a\u00a0b'",
     ],
 )
 def test_an_unambiguous_shell_command_gets_no_warning(run: str) -> None:

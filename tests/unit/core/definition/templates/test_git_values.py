@@ -100,7 +100,7 @@ def test_git_is_an_ordinary_parameter_outside_a_repository() -> None:
     "text",
     [
         "run: echo {{ .git.message }}",
-        "run: 'echo \"{{ .git.branch | q }}\"'",
+        "run: echo {{ .git.branch | q }}",
         "run: \"{% if true %}{{ ('a' ~ .git['author']) | lower }}{% endif %}\"",
         "run: echo {{ .git['mes' ~ 'sage'] }}",
         "run: echo {{ .git | tojson }}",

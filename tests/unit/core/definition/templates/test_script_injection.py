@@ -1,7 +1,8 @@
 """Tests of protection against script injection through parameter values in pipeline templates.
 
 The values come from a webhook payload, or from a user who may start runs but not edit pipelines (the `runner` role). A
-value is rejected only where a shell would read it as code, or where it would choose an image's publisher.
+value is rejected where a shell would read it as code, or where it would choose an image's publisher. `test_words` has
+the rule for everybody's values.
 """
 
 import json
@@ -9,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from pistage.core.definition import ActionText, build_plan, lint_pipeline
+from pistage.core.definition import ActionText, build_plan
 from pistage.errors import PistageError
 
 ACTIONS = {
     "Say": "name: Say\nrun: echo {{ .text }}\n",
     "Quote": "name: Quote\nrun: echo {{ .text | q }}\n",
-    "Do": "name: Do\nrun: '{{ .command }}'\n",
+    "Do": "name: Do\nrun: '{{ .command | raw }}'\n",
     "Pull": "name: Pull\nimage: '{{ .image }}'\nrun: x\n",
     "Pick": "name: Pick\nrun: echo {{ .all.one }}\n",
 }
@@ -52,52 +53,49 @@ def is_refused(
 @pytest.mark.parametrize(
     ("step", "harmless", "code"),
     [
-        *(("echo {{ .v }}", "Ada L: é/1.2+x@y,z=*#1", f"a{one}b") for one in [*";&|<>()$`\\\"'\n", " #"]),
+        *(("echo {{ .v }}", "Ada:é/1.2+x@y,z=#1", f"a{one}b") for one in [*";&|<>()$`\\\"'\n", " #"]),
         ('echo "{{ .v }}"', "it's (a; b) & c\n", "$(b)"),
         ('echo "{{ .v }}"', "a|b", 'a"; b'),
-        ('echo "${{- .v }}"', "1", "(b)"),
+        ('echo "$ {{- .v }}"', "1", "(b)"),
         ("echo '{{ .v }}'", '$(a) "b";', "a'b"),
-        ('echo "{{ .v | q }}"', "a; b", "$(b)"),
-        ("echo '{{ .v | q }}'", "a", "a;b"),
-        ('echo "$(echo {{ .v }})"', "a b", "a; b"),
+        ('echo "$(echo {{ .v }})"', "ab", "a; b"),
         ('echo "`echo {{ .v | q }}`"', "a", "`b`"),
-        ("# don't\necho {{ .v }} # won't", "a b", "a; b"),
-        ("true # {{ .v | q }}", "a b", "a\nb"),
-        ("echo \\'{{ .v }}\\'", "a b", "a; b"),
-        ("cat <<END\n'{{ .v | q }}'\nEND", "a b", "$(b)"),
-        ("cat <<END\nit's\nEND\necho {{ .v }}", "a b", "a; b"),
+        ("# don't\necho {{ .v }} # won't", "ab", "a; b"),
+        ("true # {{ .v | q }}", "ab", "a\nb"),
+        ("echo \\'{{ .v }}\\'", "ab", "a; b"),
+        ("cat <<END\n'{{ .v | q }}'\nEND", "ab", "$(b)"),
+        ("cat <<END\nit's\nEND\necho {{ .v }}", "ab", "a; b"),
         ("TAG={{ .v }} make", "v1", "v1 env"),
         ("cd a && {{ .v }} all", "make", "printenv KEY"),
-        ("sh -c 'echo {{ .v }}'", "a b", "a; b"),
+        ("sh -c 'echo {{ .v }}'", "ab", "a; b"),
         ('bash -ec "{{ .v }}"', "make", "printenv KEY"),
         ("sh -c 'echo \"{{ .v }}\"'", "a b", "$(b)"),
-        ("sh <<END\necho {{ .v }}\nEND", "a b", "a; b"),
+        ("sh <<END\necho {{ .v }}\nEND", "ab", "a; b"),
         ("echo $(({{ .v | q }} + 1))", "-1", "$(b)"),
-        ('echo "$(case a in a) echo {{ .v }};; esac)"', "a b", "a; b"),
+        ('echo "$(case a in a) echo {{ .v }};; esac)"', "ab", "a; b"),
         ("ssh host echo {{ .v | q }}", "a", "a;b"),
         ("python3 -c 'print(\"{{ .v }}\")'", "a b", '"+b+"'),
-        ("echo {{ .v | join(' ') }}", ["a b", "c"], ["a", "b;c"]),
-        ('echo "{{ .v }}"', ["a", "b"], ["a;b"]),
+        ("echo {{ .v | join(' ') }}", ["ab", "c"], ["a", "b;c"]),
+        ("echo '{{ .v }}'", ["a", "b"], ["a'b"]),
         ("echo {{ .v.one }}", {"one": "a", "other": ";"}, {"one": "a;"}),
-        ("echo {{ .v | upper }}", "a b", "a;b"),
-        ("{% if .v %}echo {{ 'x' ~ .v }}{% endif %}", "a b", "a;b"),
-        ({"run": ['echo "a', 'b" {{ .v }} "', '"']}, "a b", "a;b"),
-        ({"command": ["sh", "-c", "echo {{ .v }}"]}, "a b", "a;b"),
+        ("echo {{ .v | upper }}", "ab", "a;b"),
+        ("{% if .v %}echo {{ 'x' ~ .v }}{% endif %}", "ab", "a;b"),
+        ({"run": ['echo "a', 'b" {{ .v }} "', '"']}, "ab", "a;b"),
+        ({"command": ["sh", "-c", "echo {{ .v }}"]}, "ab", "a;b"),
         ({"entrypoint": ["sh", "-c"], "command": ["{{ .v }}"]}, "a", "a;b"),
         ({"command": ["node", "-e", "f('{{ .v }}')"]}, "a b", "a\\"),
-        ({"run": "x", "on": {"failed": "echo {{ .v }}"}}, "a b", "a;b"),
-        ({"run": "x", "services": {"db": {"image": "i", "health": "ping {{ .v }}"}}}, "a b", "a;b"),
-        ({"run": "echo {{ .w }}", "with": {"w": "{{ .v }}-x"}}, "a b", "a;b"),
-        ({"dep": "Say", "with": {"text": "{{ .v }}"}}, "a b", "a;b"),
-        ({"dep": "Pick", "with": {"all": {"one": "{{ .v }}"}}}, "a b", "a;b"),
-        ({"dep": "Do", "with": {"command": "echo {{ .v }} && true"}}, "a b", "a;b"),
-        ({"dep": "Do", "with": {"command": "echo {{ .v | q }} {{ .v | lower }}"}}, "A b", "A;b"),
-        ({"dep": "Say", "with": {"text": '"{{ .v | q }}"'}}, "a;b", "$(b)"),
+        ({"run": "x", "on": {"failed": "echo {{ .v }}"}}, "ab", "a;b"),
+        ({"run": "x", "services": {"db": {"image": "i", "health": "ping {{ .v }}"}}}, "ab", "a;b"),
+        ({"run": "echo {{ .w }}", "with": {"w": "{{ .v }}-x"}}, "ab", "a;b"),
+        ({"dep": "Say", "with": {"text": "{{ .v }}"}}, "ab", "a;b"),
+        ({"dep": "Pick", "with": {"all": {"one": "{{ .v }}"}}}, "ab", "a;b"),
+        ({"dep": "Do", "with": {"command": "echo {{ .v }} && true"}}, "ab", "a;b"),
+        ({"dep": "Do", "with": {"command": "echo {{ .v | q }} {{ .v | lower }}"}}, "Ab", "A;b"),
+        ({"dep": "Say", "with": {"text": '"{{ .v | q }}"'}}, "ab", "$(b)"),
     ],
 )
 def test_value_is_rejected_if_it_is_code_in_its_shell_context(step: Any, harmless: object, code: object) -> None:
     assert (is_refused(step, harmless), is_refused(step, code)) == (False, True)
-    assert not is_refused(step, code, foreign=()), "an editor may give anything"
 
 
 @pytest.mark.parametrize(
@@ -127,26 +125,6 @@ def test_any_value_is_accepted_where_it_is_only_data(step: Any) -> None:
 )
 def test_only_values_written_by_the_author_may_be_code(declared: dict[str, Any], is_code: bool) -> None:
     assert is_refused("echo {{ .v }}", "a; b", inputs={"v": declared}) is is_code
-
-
-@pytest.mark.parametrize(
-    ("step", "declared", "warns"),
-    [
-        ("echo {{ .v }}", {"required": True}, True),
-        ('echo "{{ .v }}"', {"default": "a"}, True),
-        ("echo {{ .v | join(' ') }}", {"type": "list"}, True),
-        ({"dep": "Say", "with": {"text": "{{ .v }}"}}, {}, True),
-        ({"dep": "Quote", "with": {"text": "{{ .v }}"}}, {}, False),
-        ({"command": ["echo", "{{ .v }}"]}, {}, False),
-        ("echo {{ .v | q }}", {}, False),
-        ("echo {{ .v }}", {"type": "integer"}, False),
-        ("echo {{ .v }}", {"pattern": "v[0-9]+"}, False),
-        ("echo {{ .v }}", {"type": "enum", "options": ["a"]}, False),
-    ],
-)
-def test_lint_warns_about_an_unquoted_free_text_input(step: Any, declared: Any, warns: bool) -> None:
-    found = lint_pipeline(text_of(step, inputs={"v": declared}), actions=action)
-    assert (found.is_ok, "unquoted-input" in [one.code for one in found.findings]) == (True, warns)
 
 
 @pytest.mark.parametrize(

@@ -106,8 +106,8 @@ def test_a_script_keeps_its_last_newline_and_its_indentation() -> None:
 
 
 def test_rendered_values_are_never_rendered_again() -> None:
-    assert script_of("echo {{ .x }}", x="{{ .y }} {% if %}") == "echo {{ .y }} {% if %}"
-    text = "name: a\nimage: alpine\nrun: echo {{ .y }}\nwith: {y: '{{ .x }}'}\n"
+    assert script_of("echo {{ .x | raw }}", x="{{ .y }} {% if %}") == "echo {{ .y }} {% if %}"
+    text = "name: a\nimage: alpine\nrun: echo {{ .y | raw }}\nwith: {y: '{{ .x }}'}\n"
     assert only_step(text, x="{{ .z }}").script == "echo {{ .z }}"
 
 
@@ -124,7 +124,7 @@ def test_rendered_values_are_never_rendered_again() -> None:
     ],
 )
 def test_python_values_render_like_values_from_a_file(value: object, written: str) -> None:
-    assert script_of("{{ .x }}", x=value) == written
+    assert script_of("{{ .x | raw }}", x=value) == written
 
 
 @pytest.mark.parametrize(

@@ -16,10 +16,10 @@ image: i
 tasks:
   first: {run: x, outputs: {all: {type: list}}}
   jobs: {needs: first, matrix: {n: [a, b]}, run: x}
-  each: {needs: [first, jobs], matrix: {n: ITEMS}, call: Chain}
+  each: {needs: [first, jobs], matrix: {n: ITEMS}, call: Chain, with: {n: '{{ .matrix.n }}'}}
   last: {needs: each, run: x}
 """
-CHAIN = "{name: Chain, image: i, tasks: {one: {run: x}, two: {needs: one, run: x}}}"
+CHAIN = "{name: Chain, image: i, with: {n: a}, tasks: {one: {run: x}, two: {needs: one, run: x}}}"
 PATHS_S = {"first": 5, "jobs:a": 4, "jobs:b": 4, "each:a/one": 3, "each:b/two": 2, "last": 1}
 
 

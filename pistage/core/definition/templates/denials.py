@@ -1,0 +1,44 @@
+"""Finds strings such as "no" or "off" that a condition tests for truth. They are true, although they mean false."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from pistage.core.definition.templates.git_values import GIT, expressions_in, paths_printed_in
+from pistage.core.definition.templates.template import Segment
+from pistage.core.definition.templates.value_flow import paths_only_tested
+from pistage.core.definition.templates.values import Value
+from pistage.core.values.nodes import shortened
+
+DENIAL_HINT: Final = "give the value true or false, or compare it in the condition, as in .ship == 'yes'"
+_DENIALS: Final = frozenset({"no", "off", "n", "0", "null", "none"})
+
+
+def problem_of_denial(condition: Sequence[Segment], values: Mapping[str, Value], result: Value) -> str | None:
+    """Describe a string that means false, if the condition tests one or has one as its `result`."""
+    tested = [_value_at(path, values) for path in _tested_paths(condition)]
+    if any(path[0] != GIT for path in paths_printed_in(condition)):  # a tag or a branch may have any name
+        tested.append(result)
+    for value in tested:
+        if isinstance(value, str) and value.strip().lower() in _DENIALS:
+            return f"the string '{shortened(value)}' is not false"
+    return None
+
+
+def may_test_text(condition: Sequence[Segment]) -> bool:
+    """Return whether a condition may take a string for true, as opposed to only comparing its values."""
+    return any(path[0] != GIT for path in (*_tested_paths(condition), *paths_printed_in(condition)))
+
+
+def _tested_paths(condition: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
+    for expression in expressions_in(condition):
+        for name in sorted((expression.names | expression.guarded) - {GIT}):
+            yield from paths_only_tested(name, expression.tree, is_tested=True)
+
+
+def _value_at(path: Sequence[str], values: Mapping[str, Value]) -> Value:
+    value: Value = values
+    for name in path:
+        value = value.get(name) if isinstance(value, Mapping) else None
+    return value

@@ -8,9 +8,12 @@ class OwnedStop(TypedDict, total=False):
 
     With the `cause` "expiry", it is a token or certificate that expires. It then has no `user`, its `message` is a
     whole sentence, and its `kind` is provider, repository, token, join_token, certificate or vault.
+
+    With the `cause` "upgrade", it is an action or a trigger that keeps running, although new rules would refuse it or
+    change what it does. It then has no `user`, `stops_at` or `remedy`, and its `kind` can also be action.
     """
 
-    cause: str  # role or expiry
+    cause: str  # role, expiry or upgrade
     kind: str  # repository, schedule, webhook, after, receiver or token; the schedules in files name their repository
     name: str
     user: str

@@ -1,5 +1,6 @@
 // @ts-check
-// Shows what has stopped because its owner lost their role, what will stop when a role lapses, and what expires.
+// Shows what has stopped because its owner lost their role, what will stop when a role lapses, what expires,
+// and what an upgrade affects.
 
 import { may, me } from './access.js'
 import { get } from './api.js'
@@ -19,6 +20,7 @@ const SHOWN = 10
 const LOADED = 100 // expiries come first, and must leave room for the other stops
 /** @type {Record<string, {noun: string, page: (name: string) => string | string[]}>} */
 const KINDS = {
+  action: { noun: 'Action', page: (name) => ['actions', name] },
   repository: { noun: 'Repository', page: (name) => ['repositories', name] },
   schedule: { noun: 'Schedule', page: (name) => ['schedules', name] },
   webhook: { noun: 'Webhook', page: (name) => ['triggers', name] },
@@ -53,16 +55,19 @@ export function watchStops(frame) {
   /** @param {AbortSignal} signal */
   const load = async (signal) => (may('admin') ? get('/stops', { limit: LOADED }, { signal }) : null)
   /** @type {{value: {items: Stop[], next: string?}?, close: () => void}} */
-  const known = watched(frame, load, ['forge', 'repository', 'schedule', 'webhook', 'after', 'notice'])
+  const known = watched(frame, load, ['action', 'forge', 'repository', 'schedule', 'webhook', 'after', 'notice'])
   const view = () => {
     const { items = [], next = null } = known.value ?? {}
     const expiries = items.filter(({ cause }) => cause === 'expiry')
-    const owned = items.filter(({ cause }) => cause !== 'expiry')
-    const hasMore = next !== null || owned.length > SHOWN
+    const owned = items.filter(({ cause }) => cause === 'role')
+    const outdated = items.filter(({ cause }) => cause === 'upgrade')
+    const hasMore = (next !== null && outdated.length === 0) || owned.length > SHOWN
     return [
       expiries.length > 0 && section('Needs renewal', expiries.map(expiryLine)),
       owned.length > 0 && section('Needs a new owner', owned.slice(0, SHOWN).map(stopLine),
         hasMore && h('p', { class: 'quiet' }, 'The pages of repositories, schedules and triggers show more.')),
+      outdated.length > 0 && section('Affected by the upgrade', outdated.slice(0, SHOWN).map(outdatedLine),
+        (next !== null || outdated.length > SHOWN) && h('p', { class: 'quiet' }, h('code', {}, 'pistage doctor'), ' lists all of them.')),
     ]
   }
   return { view, close: known.close }
@@ -79,6 +84,13 @@ const asSentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`
 function expiryLine({ name, stops_at: at, message, remedy, hint }) {
   return h('p', { key: `${name} ${message}` },
     h('bdi', { class: at === null ? 'is-failed' : 'is-waiting' }, asSentence(message)), ' ', remedyView(remedy, asSentence(hint)))
+}
+
+/** @param {Stop} outdated */
+function outdatedLine({ kind, name, message, hint }) {
+  const { noun, page } = KINDS[kind]
+  return h('p', { key: `${kind} ${name}` }, `${noun} `, link(address(page(name)), h('bdi', {}, name), {}), ' ',
+    h('bdi', { class: 'is-waiting' }, `${message}.`), ' ', h('bdi', {}, asSentence(hint)))
 }
 
 /** @param {Stop} stop */

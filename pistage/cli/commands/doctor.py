@@ -63,8 +63,9 @@ class Check(Frozen):
     help="""Check this machine for problems and suggest fixes.
 
     Checks Python, the container engine, the oci runtime, the sandbox, Git, the data directory and its disk, the server,
-    the token, TLS, what stops or expires soon, the connections to Git providers, and the permissive defaults of a
-    project that is not strict. Changes nothing and pulls no images. Exits with 1 if something needs fixing.
+    the token, TLS, what stops or expires soon, the stored actions and triggers that an upgrade affects, the connections
+    to Git providers, and the permissive defaults of a project that is not strict. Changes nothing and pulls no images.
+    Exits with 1 if something needs fixing.
     """,
 )
 @click.option(
@@ -333,6 +334,8 @@ async def _stops(client: Client, project: str) -> list[Check]:
 
 
 def _check_of_stop(stop: OwnedStop) -> Check:
+    if stop["cause"] == "upgrade":
+        return Check(name="upgrade", verdict="note", text=f"{stop_subject(stop)} {stop['message']}", hint=stop["hint"])
     is_expiry = stop["cause"] == "expiry"
     return Check(
         name="expiry" if is_expiry else "owner",

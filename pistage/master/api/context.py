@@ -41,6 +41,7 @@ from pistage.master.logs.compactor import LogCompactor
 from pistage.master.logs.replication import OutputReplication
 from pistage.master.logs.retention import OutputRemover, OutputRetention
 from pistage.master.logs.store import OutputStore
+from pistage.master.planning.outdated import OutdatedFinder
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from pistage.master.repositories.provider_tokens import ProviderTokenIssuer
@@ -130,6 +131,7 @@ class ApiContext(Masters, kw_only=False):
     stored_sso: StoredSso | None = None
     setup_locks: SetupLocks = field(default_factory=SetupLocks)
     expiries: ExpiryFinder | None = None  # without it, the API lists no expiries
+    outdated: OutdatedFinder | None = None  # without it, the API lists nothing that an upgrade affects
 
     @property
     def masters(self) -> Masters:

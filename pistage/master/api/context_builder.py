@@ -52,6 +52,7 @@ from pistage.master.logs.replication import HttpReplicationTransport, OutputRepl
 from pistage.master.logs.retention import OutputRemover, OutputRetention, dropped_runs_by
 from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import OutputLimits
+from pistage.master.planning.outdated import OutdatedFinder
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from pistage.master.repositories.called_commits import CallResolver
@@ -193,6 +194,7 @@ class ApiContextBuilder:
             readers=readers,
             files=files,
             planner=planner,
+            outdated=OutdatedFinder(self.replica, planner),
             **self._observer_parts(clock, directory),
         )
 

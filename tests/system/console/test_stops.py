@@ -5,6 +5,8 @@ from playwright.async_api import Browser, expect
 
 from pistage.core import commands as c
 from pistage.core.access import Role
+from pistage.core.commands import versions
+from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.repositories.settings import Repository
 from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
@@ -47,6 +49,19 @@ async def test_an_admin_takes_over_what_will_stop_and_what_has_stopped(browser: 
         await page.get_by_role("dialog").get_by_role("button", name="Take over").click()
         await expect(page.locator(".once")).to_have_count(1)
         await expect(listed).to_have_count(0)
+
+
+async def test_home_lists_a_stored_action_that_would_be_refused(browser: Browser, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(versions, "NEWEST", versions.FAILURE_RULES_SINCE - 1)
+    async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
+        with monkeypatch.context() as earlier_rules:
+            earlier_rules.setattr(DocumentReport, "keeps_running", True)
+            await api.call("PUT", "/api/v1/actions/Noted", data=b"name: Noted\ngate: release\nrun: make\n")
+        await page.goto("/")
+        listed = page.get_by_role("region", name="Affected by the upgrade")
+        await expect(listed.get_by_role("link")).to_have_text(["Noted"])
+        await expect(listed).to_contain_text("the key 'gate' is not recognized")
+        assert await barriers_of(page) == []
 
 
 @pytest.mark.parametrize("is_removed", [False, True], ids=["taken over", "removed"])

@@ -215,7 +215,7 @@ class DocumentReport:
             self.lint_report.forgiven.append(finding)
 
     @contextmanager
-    def of_former_note(self) -> Iterator[DocumentReport]:
+    def errors_as_slips(self) -> Iterator[DocumentReport]:
         """Yield a reporter whose errors become slips, for a key that a stored file may use with any value."""
         own = LintReport()
         yield own.for_document(self.action)

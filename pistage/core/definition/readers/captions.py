@@ -26,7 +26,7 @@ def caption_field(report: DocumentReport, title: Node | None, scope: Scope, rend
 
     A title that contains a secret is rejected.
     """
-    with report.of_former_note() as lenient:  # a stored file may use `title` for a note
+    with report.errors_as_slips() as lenient:  # a stored file may use `title` for a note
         rendered = (
             renderer.scalar(title, scope, lenient, SpecialValues.TEXT) if isinstance(title, ScalarNode) else title
         )

@@ -56,7 +56,7 @@ def provider_token_field(report: DocumentReport, node: Node | None) -> Mapping[s
     """
     if not isinstance(node, MapNode):
         # Older releases ignored this key, so in a stored file or a called action, a wrong value is only a warning.
-        with report.of_former_note() as lenient:
+        with report.errors_as_slips() as lenient:
             is_asked = boolean_field(lenient, node, "provider_token")
         return {_VARIABLE: StepSecret(variable=_VARIABLE, name=PROVIDER_TOKEN + _READ_ONLY)} if is_asked else {}
     check_keys(report, node, PROVIDER_TOKEN_KEYS)

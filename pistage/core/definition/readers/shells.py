@@ -26,8 +26,8 @@ class ShellSetting(Frozen):
 
 def read_shell_setting(node: MapNode, report: DocumentReport) -> ShellSetting:
     """Read `shell` and `compat` from a file, a task or a step."""
-    # Earlier releases ignored `compat`, so files may use it as a note. An invalid value is only a warning.
-    with report.of_former_note() as lenient:
+    # Earlier releases ignored `compat`, so a stored file may use it as a note.
+    with report.errors_as_slips() as lenient:
         compat = choice_field(lenient, node.get("compat"), "compat", Compat)
     return ShellSetting(shell=_shell_field(report, node.get("shell")), compat=compat)
 

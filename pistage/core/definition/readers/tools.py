@@ -38,7 +38,7 @@ def tools_field(report: DocumentReport, node: Node, label: str) -> ToolSet | Non
             report.slip(node, "wrong-kind", message, "write tools: {node: 22, jq: '*'}")
         return None
     # A stored file must keep working, so the whole key is ignored there if it has errors.
-    with report.of_former_note() as lenient:
+    with report.errors_as_slips() as lenient:
         tools = _read(lenient, node, label)
         return None if lenient.lint_report.errors else tools
 

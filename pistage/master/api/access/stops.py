@@ -1,10 +1,11 @@
 """API routes that list "stops", and that let an admin take over a stopped resource.
 
-A stop is a notice that something has stopped working, or soon will. There are two causes:
+A stop is a notice that something has stopped working, or soon will. There are three causes:
 
 - A repository, trigger or notification channel acts with its owner's permissions, and stops if the owner loses their
   role. An admin can resume a repository or trigger by becoming its owner.
 - A token or a certificate expires.
+- An action or a trigger is older than the upgrade, and new rules would refuse it or change what it does.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.leader_proxy import FORWARDED, fetch_from_master
 from pistage.master.api.masters import Masters
 from pistage.master.api.pagination import limit_in, page
-from pistage.master.api.views.stops import expiry_view, load_stop, stop_view
+from pistage.master.api.views.stops import expiry_view, load_stop, outdated_view, stop_view
+from pistage.master.planning.outdated import OutdatedFinder
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.queries import webhook_queries
 from pistage.master.state.queries.access.stop_queries import StopFinder
@@ -41,17 +43,21 @@ class StopHandlers(ClientHandlers, kw_only=False):
     credentials: Credentials
     expiries: ExpiryFinder | None
     masters: Masters
+    outdated: OutdatedFinder | None
 
     @Route("GET", "/api/v1/stops", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(OwnedStop)})
     @summary("""List the repositories, triggers and notification channels that have stopped because their owner lost
     their role, or that stop when that role lapses. Admins also see the tokens of service accounts. Tokens and
-    certificates that expire soon come first, with the `cause` "expiry"; ?limit= &cursor=.""")
+    certificates that expire soon come first, with the `cause` "expiry". Stored actions and triggers that the upgrade
+    affects come last, with the `cause` "upgrade"; ?limit= &cursor=.""")
     async def list(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         caller = self.callers.caller_of(request)
         limit = limit_in(request)
         is_admin = caller.role_in(project) is Role.ADMIN
         shown = await self._fetch_from_others(request) if is_admin else []
+        if self.outdated is not None:
+            shown += map(outdated_view, await self.outdated.load(project))
         now = self.replica.now_ms()
         async with self.replica.reader.snapshot() as snapshot:
             finder = StopFinder(snapshot, project)

@@ -11,6 +11,7 @@ from sqlite3 import Row
 from pistage.api_types.stops import OwnedStop
 from pistage.core.machine.access.owners import DependentKind
 from pistage.master.api.expiries import ExpiryNotice
+from pistage.master.planning.outdated import Outdated
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access.stop_queries import OwnerStop, StopFinder
 from pistage.master.state.timestamps import rfc3339
@@ -66,6 +67,18 @@ def expiry_view(expiry: ExpiryNotice, now: int) -> OwnedStop:
         "message": f"{expiry.what} {'expires' if is_ahead else 'expired'} on {end_date} (UTC)",
         "hint": expiry.remedy.hint,
         "remedy": expiry.remedy.as_json(),
+    }
+
+
+def outdated_view(outdated: Outdated) -> OwnedStop:
+    """Convert a stored action or trigger that the upgrade affects to the API form of a stop."""
+    return {
+        "cause": "upgrade",
+        "kind": outdated.kind,
+        "name": outdated.name,
+        "stops_at": None,
+        "message": outdated.message,
+        "hint": outdated.hint,
     }
 
 

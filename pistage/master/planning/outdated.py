@@ -1,0 +1,132 @@
+"""Finds the actions and triggers from before the upgrade that new rules would refuse, or whose meaning they change.
+
+Such an action or trigger keeps running. Home and `pistage doctor` list it until its file is replaced.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core.bounded_cache import BoundedCache
+from pistage.core.cron import Schedule
+from pistage.core.definition import Finding
+from pistage.core.field_versions import without_rules
+from pistage.core.plans.plan import Plan
+from pistage.core.repositories.commits import Commit
+from pistage.core.trigger_settings import AfterRule
+from pistage.core.values.parameters import from_stored
+from pistage.errors import Code, PistageError
+from pistage.master.consensus.replica import Replica
+from pistage.master.planning.commits import scheduled_submission
+from pistage.master.planning.planner import Planner, Submission
+from pistage.master.state.queries import schedule_queries, upgrade_queries
+from pistage.value import Frozen, replace
+
+_CHECK_HINT: Final = "check it against docs/operations/upgrading.md; this notice ends when its file is replaced"
+_CACHE_MS: Final = 600_000  # an action that a file calls can change, so a result is used only this long
+
+
+class Outdated(Frozen):
+    """An action or a trigger that the upgrade affects. `message` continues a sentence whose subject is its name."""
+
+    kind: str  # action, schedule, webhook or after
+    name: str
+    message: str
+    hint: str
+
+
+class _Effect(Frozen, kw_only=False):
+    """What the upgrade does to one file. `message` is empty if it does nothing."""
+
+    message: str = ""
+    hint: str = ""
+    is_refused: bool = False
+
+
+class OutdatedFinder:
+    """Plans what was stored before the upgrade. A cluster that was founded later has nothing to plan."""
+
+    def __init__(self, replica: Replica, planner: Planner) -> None:
+        self._replica = replica
+        self._planner = planner
+        self._effects: BoundedCache[_Effect] = BoundedCache(8 * limits.MIB)
+
+    async def load(self, project: str) -> list[Outdated]:
+        """Return the affected actions and triggers of a project."""
+        async with self._replica.reader.single() as snapshot:
+            rows = await upgrade_queries.stored_earlier(snapshot, project)
+        found = []
+        for row in rows:
+            submission = await self._load_submission(project, row)
+            effect = _Effect() if submission is None else await self._effect_on(project, row, submission)
+            if effect.is_refused or (effect.message and row["is_unchanged"]):
+                found.append(Outdated(kind=row["kind"], name=row["name"], message=effect.message, hint=effect.hint))
+        return found
+
+    async def _load_submission(self, project: str, row: Row) -> Submission | None:
+        """Return what an action or a trigger runs, or None if it was removed or stored again since the upgrade."""
+        if row["kind"] == "action":
+            return Submission(action=row["name"])
+        async with self._replica.reader.single() as snapshot:
+            trigger = await upgrade_queries.trigger(snapshot, row["kind"], row["id"])
+            commit = await schedule_queries.commit_of(snapshot, row["id"]) if row["kind"] == "schedule" else None
+        if trigger is None:
+            return None
+        submission = Submission(trigger["source"], trigger["action"], is_stored=True, names_secrets=True)
+        if row["kind"] == "schedule":
+            return _scheduled(replace(submission, start_node=trigger["start_node"]), trigger["spec"], commit)
+        rule = codec.from_json_or_none(AfterRule, trigger["spec"]) if row["kind"] == "after" else None
+        return replace(submission, parameters=from_stored(rule.parameters, rule.written)) if rule else submission
+
+    async def _effect_on(self, project: str, row: Row, submission: Submission) -> _Effect:
+        period = self._replica.now_ms() // _CACHE_MS
+        version = row["at"] if submission.action else None
+        key = hashlib.sha256(repr((project, row["kind"], version, period, submission)).encode()).digest()
+        effect = self._effects.get(key)
+        if effect is None:
+            effect = await self._examine(project, row["kind"], submission)
+            self._effects.keep(key, effect, len(key) + len(effect.message) + len(effect.hint))
+        return effect
+
+    async def _examine(self, project: str, kind: str, submission: Submission) -> _Effect:
+        """Plan a file whose parameters are stored, or lint it if only a run can supply them."""
+        try:
+            if kind in {"schedule", "after"}:
+                planned, _ = await self._planner.plan(submission, project)
+                return _effect_of(planned.forgiven, planned.plan, submission)
+        except PistageError as refusal:
+            if refusal.code is Code.UNAVAILABLE:
+                return _Effect()
+        try:
+            found = await self._planner.lint(submission, project)
+        except PistageError:  # its action was removed, which its runs report
+            return _Effect()
+        return _effect_of(found.forgiven, found.draft, submission)
+
+
+def _scheduled(submission: Submission, spec: str, commit: Commit | None) -> Submission | None:
+    """Return what a schedule runs, or None if its file in a repository has changed since the upgrade."""
+    schedule = codec.from_json_or_none(Schedule, spec)
+    parameters = from_stored(schedule.parameters, schedule.written) if schedule else {}
+    if commit is None:
+        return replace(submission, parameters=parameters)
+    return scheduled_submission(commit, parameters) if commit.git.file in commit.exempt_files else None
+
+
+def _effect_of(forgiven: Sequence[Finding], plan: Plan | None, submission: Submission) -> _Effect:
+    has_new_rules = plan is not None and without_rules(plan) != plan
+    if forgiven:
+        first = forgiven[0]
+        file = submission.commit.git.file if submission.commit else "its file"
+        more = f" (and {len(forgiven) - 1} more)" if len(forgiven) > 1 else ""
+        also = ", and new rules change when it fails" if has_new_rules else ""
+        problem = replace(first, hint=None).in_file(file)
+        hint = first.hint or "correct the line"
+        return _Effect(f"keeps running, but would be refused today: {problem}{more}{also}", hint, is_refused=True)
+    if has_new_rules:
+        return _Effect("runs with new rules, which can change its result", _CHECK_HINT)
+    return _Effect()

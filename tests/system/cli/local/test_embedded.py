@@ -345,6 +345,8 @@ def test_followed_logs_are_exact_across_a_master_restart(shell: Shell) -> None:
     script = "i=0; while [ $i -lt 300 ]; do echo line $i; i=$((i+1)); sleep 0.01; done; cat /dev/null"
     definition = shell.file("count.yaml", f"name: Count\nimage: alpine\nretry: 0\nrun: {script}\n")
     remote = ["--server", url, "--token-file", token]
+    refused = shell.inside("run", "--runtime", "docker", *remote, definition, code=2)
+    assert b"a server is configured, and would run the steps on host" in refused.stderr
     shell("run", "--detach", *remote, definition)
     logs = shell.start("logs", "-f", "Count#1", *remote)
     assert logs.stdout is not None

@@ -20,6 +20,7 @@ from pistage.core.values.text import truncate_end
 _LINE_MAX: Final = 10_000_000  # highest line number; no source file is this long
 _MARKS_BYTES_MAX: Final = 64 << 20  # total for all source files, at one byte per line
 _BLOCKS_MAX: Final = 500_000  # code blocks in Go profiles
+_METHOD_LINES_MAX: Final = 500_000  # lines below the <method> elements of one class
 _TEXT_LINE_BYTES_MAX: Final = 1 << 16
 _BASES_MAX: Final = 100  # <source> elements of a report
 # Each source line has a one-byte "mark": 0 if it is not executable, or one of these. They merge with a bitwise or.
@@ -183,6 +184,10 @@ class _Xml:
         self._open: list[tuple[str, Mapping[str, str]]] = []  # name and attributes of each open element, root first
         self._file: str | None = None  # the source file of the next <line> elements, or None to ignore them
         self._source = ""  # the text of the current <source> element, which names a source directory
+        # Whether each line below the <method> elements of the current class is covered. These lines count only if the
+        # class has none of its own, because Istanbul lists the header of each function there.
+        self._method_lines: dict[int, bool] = {}
+        self._has_own_lines = False
         self._events = XmlEvents(self._begin, self._end, self._write)
 
     def feed(self, data: bytes) -> None:
@@ -206,6 +211,7 @@ class _Xml:
             case "sourcefile", ["report", _]:  # JaCoCo: inside a package, which may be nested in groups
                 self._file = "/".join(one.get("name", "") for _, one in self._open[1:])
             case "class", ["coverage", below] if below != "project":  # Cobertura
+                self._has_own_lines = False
                 self._file = attributes.get("filename") or attributes.get("name", "")
 
     def _end(self, name: str) -> None:
@@ -213,6 +219,14 @@ class _Xml:
         if name == "source":
             self._report.bases = (*self._report.bases, self._source.strip())[:_BASES_MAX]
             self._source = ""
+        elif name == "class":
+            self._end_class()
+
+    def _end_class(self) -> None:
+        if self._file is not None and not self._has_own_lines:
+            for number, is_covered in self._method_lines.items():
+                self._report.mark(self._file, number, is_covered=is_covered)
+        self._method_lines = {}
 
     def _write(self, text: str) -> None:
         innermost, _ = self._open[-1]
@@ -224,8 +238,19 @@ class _Xml:
         number = attributes.get("number") or attributes.get("nr") or attributes.get("num", "")
         is_line_number = number.isdecimal() and len(number) < 9
         is_method_header = attributes.get("type") == "method"  # Clover also lists the first line of each method
-        if self._file is not None and is_line_number and not is_method_header:
-            self._report.mark(self._file, int(number), is_covered=_is_line_covered(attributes))
+        if self._file is None or not is_line_number or is_method_header:
+            return
+        is_covered = _is_line_covered(attributes)
+        if any(element == "method" for element, _ in self._open[-3:]):  # <method><lines><line>
+            self._add_method_line(int(number), is_covered=is_covered)
+        else:
+            self._has_own_lines = True
+            self._report.mark(self._file, int(number), is_covered=is_covered)
+
+    def _add_method_line(self, number: int, *, is_covered: bool) -> None:
+        if len(self._method_lines) >= _METHOD_LINES_MAX:
+            raise ReportError("covers too many lines")
+        self._method_lines[number] = is_covered or self._method_lines.get(number, False)
 
 
 def _is_line_covered(attributes: Mapping[str, str]) -> bool:

@@ -1,7 +1,7 @@
 """A streaming XML parser for untrusted reports, built on expat and safe against XXE and entity expansion.
 
-Memory use does not grow with the file, and declarations cannot increase the parsing time. Entities and DTD declarations
-are rejected, and nothing is ever fetched. A plain DOCTYPE, which coverage tools write, is ignored.
+Memory use does not grow with the file, and declarations cannot increase the parsing time. Declarations of entities and
+attributes are rejected, and nothing is ever fetched. The rest of a DOCTYPE, which coverage tools write, is ignored.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class XmlEvents:
         self._parser = expat.ParserCreate()
         self._parser.StartElementHandler = self._open
         self._parser.EndElementHandler = self._close
-        self._parser.StartDoctypeDeclHandler = _refuse_declarations
+        self._parser.AttlistDeclHandler = _refuse_attribute
         # Otherwise Expat waits for twice the data after an incomplete token, which `feed` would count as one token.
         self._parser.SetReparseDeferralEnabled(False)
         self._parser.EntityDeclHandler = _refuse_entity
@@ -88,9 +88,9 @@ def _local(name: str) -> str:
     return name.rpartition(":")[2]
 
 
-def _refuse_declarations(_name: str, _system: str | None, _public: str | None, has_declarations: bool) -> None:
-    if has_declarations:
-        raise ReportError("declares a DTD, which is not allowed in reports")
+def _refuse_attribute(*_: Any) -> None:
+    # Expat would check every element against its declared attributes, and add their defaults.
+    raise ReportError("declares an attribute list, which is not allowed in reports")
 
 
 def _refuse_entity(*_: Any) -> None:

@@ -120,3 +120,14 @@ def test_damaged_reports_are_read_or_refused(seed: int) -> None:
         assert 0 <= covered <= lines
     except ReportError as error:
         assert str(error)
+
+
+def test_lines_of_methods_count_only_if_their_class_has_none() -> None:
+    with_header = COBERTURA.replace('<method name="f"><lines><line number="1"', '<method><lines><line number="9"')
+    assert read(with_header) == (3, 4)
+    own = '<lines><line number="1" hits="1"/><line number="2" hits="10"/><line number="3" hits="0"/></lines>'
+    assert read(with_header.replace(own, "<lines/>")) == (2, 2)
+
+
+def test_doctype_with_an_empty_subset_is_accepted() -> None:
+    assert read(JACOCO.replace('"report.dtd">', '"report.dtd"[]>')) == read(JACOCO)

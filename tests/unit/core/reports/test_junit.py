@@ -197,8 +197,10 @@ BOMB = '<!DOCTYPE a [<!ENTITY b "bbbb"><!ENTITY c "&b;&b;">]><a><testcase name="
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        (BOMB, "declares a DTD"),
-        ("<!DOCTYPE a SYSTEM 'a.dtd' [<!ENTITY x SYSTEM 'junit.xml'>]><a>&x;</a>", "declares a DTD"),
+        (BOMB, "declares an entity"),
+        ("<!DOCTYPE a SYSTEM 'a.dtd' [<!ENTITY x SYSTEM 'junit.xml'>]><a>&x;</a>", "declares an entity"),
+        ("<!DOCTYPE a [<!ENTITY % x 'y'>]><a/>", "declares an entity"),
+        ("<!DOCTYPE a [<!ATTLIST a b CDATA 'c'>]><a/>", "declares an attribute list"),
         ("<a>" * 200, "nested more than 100 elements deep"),
         (f'<a b="{"x" * 3_000_000}"/>', "an element of more than 1 MiB"),
         ("", "not valid XML at line 1"),

@@ -1,6 +1,8 @@
 """The log lines that `pistage why` selects for a failed step."""
 
-from pistage.core.log_excerpts import relevant_lines
+import pytest
+
+from pistage.core.log_excerpts import LOG_LINES, relevant_lines
 
 
 def test_markers_blank_lines_and_redrawn_progress_are_dropped() -> None:
@@ -15,3 +17,30 @@ def test_errors_before_the_last_lines_are_kept() -> None:
 
 def test_the_selection_is_bounded() -> None:
     assert sum(map(len, relevant_lines(["error " * 1000] * 300))) <= 20 * 300 + 5
+    assert len(relevant_lines(["FAIL", "a", "b", "c", "d", "error"] * 300)) <= 60
+
+
+@pytest.mark.parametrize(
+    ("failed", "passed"),
+    [
+        ("--- FAIL: TestRounding (0.00s)", "=== RUN   TestError\n--- PASS: TestError (0.00s)"),
+        ("    --- FAIL: TestRounding/half (0.00s)", "ok  \texample.org/error\t0.004s"),
+        ("not ok 3 - rounding", "# Subtest: an error\nok 4 - an error"),
+        ("  ✖ rounding (1.2ms)", "  ✔ throws an error (0.3ms)"),
+        ("  ● prices › rounding", "PASS src/an-error"),
+        ("  1) rounding", "  ✓ reports FAILED"),
+        ("test rounding ... FAILED", "test an_error ... ok"),
+        ("test_rounding (Prices.test_rounding) ... FAIL", "test_error (Prices.test_error) ... ok"),
+        ("t.py::test_rounding FAILED   [  1%]", "t.py::test_error PASSED   [ 50%]"),
+        ("[  FAILED  ] Prices.Rounding (0 ms)", "[ RUN      ] Prices.Error\n[       OK ] Prices.Error (0 ms)"),
+        ("1/9 Test #1: rounding ....***Failed    0.01 sec", "2/9 Test #2: error ....   Passed    0.01 sec"),
+    ],
+)
+def test_a_failed_test_is_shown_with_its_cause_and_passed_tests_are_not(failed: str, passed: str) -> None:
+    summary = [f"summary {number}" for number in range(20)]
+    log = ["got 1910", failed, "want 1190", *passed.split("\n") * 400, *summary, *passed.split("\n") * 20]
+    assert relevant_lines(log[-LOG_LINES:]) == ["got 1910", failed, "want 1190", "…", *summary[-15:]]
+
+
+def test_a_test_that_never_ended_is_shown() -> None:
+    assert relevant_lines(["=== RUN   TestA", "--- PASS: TestA (0.00s)", "=== RUN   TestB"]) == ["…", "=== RUN   TestB"]

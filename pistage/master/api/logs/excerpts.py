@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from pistage.api_types.problems import FailedTask
+from pistage.background import run_in_thread
 from pistage.core.log_excerpts import LOG_LINES, relevant_lines
 from pistage.master.api.logs.live_run import LiveRunStatus, OutputContext
 from pistage.master.logs.reading.files import OutputFiles
@@ -46,4 +47,4 @@ async def load_excerpt(context: OutputContext, files: OutputFiles, run_id: str, 
                 if piece.record.step == task["step"]:
                     lines += complete_lines
     lines += (rest for (step, _), rest in unfinished.items() if step == task["step"])
-    return relevant_lines(line.decode(errors="replace") for line in lines[-LOG_LINES:])
+    return await run_in_thread(relevant_lines, [line.decode(errors="replace") for line in lines[-LOG_LINES:]])

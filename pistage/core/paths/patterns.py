@@ -28,7 +28,9 @@ def clean_pattern(text: str, *, may_be_anywhere: bool = False) -> str:
     if not text.strip():
         raise PathPatternError("is empty", "write a path")
     if text.startswith("!"):
-        raise PathPatternError("starts with '!'", "list the files to omit in 'exclude'")
+        # Only an artifact has `exclude`, and its paths cannot be outside the workspace.
+        of_artifact = "" if may_be_anywhere else "; in an artifact, list the files to omit in 'exclude'"
+        raise PathPatternError("starts with '!'", f"name only the paths to include{of_artifact}")
     parts = [part for part in text.split("/") if part not in {"", "."}]
     if ".." in parts:
         raise PathPatternError("contains '..'", "write the path without '..'")

@@ -265,3 +265,9 @@ def test_step_of_an_artifact_must_exist_and_excludes_checkpoints() -> None:
     task = only_task(text % "step: b")
     assert task.artifacts[0].steps == (list(task.steps())[1].id,)
     assert [one["code"] for one in refused(text % "step: c, every: 10m")] == ["no-effect", "unknown-step"]
+
+
+def test_the_hint_for_an_exclusion_in_a_cache_names_no_key_that_caches_lack() -> None:
+    with pytest.raises(PathPatternError) as caught:
+        clean_pattern("!deps/own", may_be_anywhere=True)
+    assert caught.value.hint == "name only the paths to include"

@@ -279,7 +279,8 @@ class MasterMirror:
         try:
             if not exists(self._directory):
                 self._directory.mkdir(parents=True, mode=0o700)
-                await self._git("init", "--quiet", "--bare", "--template=")
+                # The format is named, because Git 3.0 defaults to SHA-256 and cannot fetch across formats.
+                await self._git("init", "--quiet", "--bare", "--template=", "--object-format=sha1")
             os.utime(self._directory)  # marks it as used, for `remove_mirrors`
         except OSError as error:
             raise PistageError(Code.STORAGE, f"its mirror cannot be written: {error.strerror}") from None

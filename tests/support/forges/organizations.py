@@ -37,6 +37,8 @@ class _Listing(FakeForge):
 
 
 class GitLabGroups(_Listing, FakeGitLab):
+    is_fine_grained = False  # whether its tokens are
+
     async def answer_api(self, request: web.Request, token: str) -> web.Response:
         if request.path == "/api/v4/projects" and token == TOKEN:
             assert request.query["membership"] == "true"
@@ -46,7 +48,7 @@ class GitLabGroups(_Listing, FakeGitLab):
             return web.json_response({"id": 5}, status=200 if is_known else 404)
         if request.path == "/api/v4/personal_access_tokens/self" and token in {TOKEN, READER}:
             scope = "read_repository" if token == READER else "api" if self.may_write else "read_api"
-            return web.json_response({"id": 4, "scopes": [scope]})
+            return web.json_response({"id": 4, "scopes": ["granular" if self.is_fine_grained else scope]})
         return await super().answer_api(request, token)
 
 

@@ -143,7 +143,7 @@ class GitLabApi:
         is_main = token == self._credentials.token
         http = self._http if is_main else self._http.with_own_limit()
         scopes = (await http.fetch(_Token, "/personal_access_tokens/self", token)).scopes
-        if not scopes:
+        if not scopes or "granular" in scopes:  # a fine-grained token has this one scope, whatever it may do
             return None
         # The main token writes through the API, which needs `api`. The clone token is used with Git, where
         # `write_repository` is enough.

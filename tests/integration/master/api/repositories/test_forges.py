@@ -19,6 +19,8 @@ async def test_tokens_with_wrong_scopes_get_a_warning(tmp_path) -> None:
         assert (await put())["warnings"][0].startswith("the clone token was removed")
         forge.may_write = False
         assert (await put())["warnings"][0].startswith("the token cannot write")
+        forge.is_fine_grained = True
+        assert (await put(clone_token=TOKEN))["warnings"] == []
         assert "on Gitea" in (await put(token="", username="bot", password="a password"))["detail"]
 
 

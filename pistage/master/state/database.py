@@ -29,7 +29,7 @@ from pistage import platforms, raft
 from pistage.core import limits, machine
 from pistage.core.commands import AuditEntry, Command, TurnBack
 from pistage.core.machine import Outcome, Subject
-from pistage.errors import PistageError
+from pistage.errors import Code, PistageError
 from pistage.file_status import exists
 from pistage.master.state import unpacked_runs
 from pistage.master.state.checksums import PageChecksums, damaged, is_disk_full, open_error, open_read_only
@@ -44,6 +44,7 @@ from pistage.wire.entries import unpack_entry
 
 log = logging.getLogger(__name__)
 
+_SQLITE_MIN = (3, 35)  # the first version with `RETURNING`
 _CHECKPOINT_BYTES = 8 << 20  # WAL growth that triggers a checkpoint
 _CHECKPOINT_ENTRIES = 2_000
 _SPACE_RETRY_S = 1.0
@@ -96,6 +97,7 @@ class StateDatabase:
 
         Raise DamagedError if it is corrupt, or PistageError `storage` for other failures.
         """
+        _require_recent_sqlite()
         self.path = path
         self._is_stopping = threading.Event()
         self._checksums = PageChecksums(path)
@@ -543,6 +545,14 @@ class Reader:
     async def _take(self) -> ReadConnection:
         await self._turn.until_time_is_left()  # wait first, or waiting tasks would hold all the connections
         return await self._free.get()
+
+
+def _require_recent_sqlite() -> None:
+    if sqlite3.sqlite_version_info < _SQLITE_MIN:
+        needed = ".".join(map(str, _SQLITE_MIN))
+        message = f"Pistage needs SQLite {needed} or newer, but this Python has {sqlite3.sqlite_version}"
+        hint = "install the single executable, which includes SQLite, or use a Python with a newer SQLite"
+        raise PistageError(Code.STORAGE, message, hint=hint)
 
 
 def _damage_marker_path(path: Path) -> Path:

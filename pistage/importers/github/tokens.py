@@ -74,7 +74,7 @@ def _set_permissions(draft: Draft, granted: dict[str, str], at: Node, conversion
         at,
         f"GITHUB_TOKEN became a 'provider_token' with {shortened(listed, 200)}: to write, it needs"
         " pistage repo add REPOSITORY --token-write PERMISSION; forks cannot run such a step, and a local"
-        " run skips it",
+        " run skips it if it may write",
     )
 
 

@@ -15,8 +15,8 @@ from pistage.core.definition.planner.only_choices import find_choice
 from pistage.core.definition.planner.planning import PlanningResult
 from pistage.core.plans.calls import calls_around
 from pistage.core.plans.captions import Caption
-from pistage.core.plans.plan import Plan, Step, Task
-from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN, stored_name_of
+from pistage.core.plans.plan import PROVIDER_TOKEN, Plan, Step, StepSecret, Task
+from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN, STORED_PROVIDER_TOKEN, permissions_in, stored_name_of
 from pistage.core.plans.transforms import with_steps
 from pistage.core.plans.variants import with_each_task
 from pistage.core.values.lines import short_line
@@ -29,6 +29,9 @@ def skip_steps_without_secrets(
 ) -> PlanningResult:
     """Skip the steps of a local run that need an unavailable secret, and warn about each such secret.
 
+    A step that asks for a read-only provider token is not skipped, and gets an empty token instead. Tests often have
+    such a token only to avoid a rate limit, and skipping them would hide their failure.
+
     `known` holds the names of the available secrets. `reserved` lists secrets that exist, but that only runs of
     repositories may use. The two must not overlap. Raise PistageError `invalid` if a task selected by `--only` ends up
     being skipped.
@@ -37,6 +40,9 @@ def skip_steps_without_secrets(
 
     def with_skips(task: Task) -> Task:
         task = with_known_logins(task, known)
+        if STORED_PROVIDER_TOKEN not in known and _has_read_token(task):
+            warnings[PROVIDER_TOKEN] = _empty_token_warning(task)
+            task = replace(task, body=with_steps(task.body, _with_empty_read_tokens))
         steps = task.steps() if task.skip_reason is None else ()
         unskipped = [step for step in steps if step.skip_reason is None]
         missing_by_step: dict[str, str] = {}  # the name of a missing secret, by step id
@@ -56,7 +62,7 @@ def skip_steps_without_secrets(
     refuse_skipped_choices(plan)
     findings = (*planned.findings, *warnings.values())
     # A skip is "external" if it comes from the Git context or from a missing secret.
-    has_skips = planned.has_external_skips or bool(warnings)
+    has_skips = planned.has_external_skips or bool(warnings.keys() - {PROVIDER_TOKEN})
     return replace(planned, plan=plan, findings=findings, has_external_skips=has_skips)
 
 
@@ -136,6 +142,29 @@ def _with_skipped_steps(task: Task, reasons: dict[str, str], *, skips_task: bool
         return task
     first_reason = next(iter(reasons.values()))
     return replace(task, skip_reason=first_reason, late=())
+
+
+def _is_read_token(use: StepSecret) -> bool:
+    return use.name.startswith(PROVIDER_TOKEN) and "write" not in permissions_in(use.name).values()
+
+
+def _has_read_token(task: Task) -> bool:
+    steps = task.steps() if task.skip_reason is None else ()
+    return any(_is_read_token(use) for step in steps if step.skip_reason is None for use in step.secrets)
+
+
+def _with_empty_read_tokens(step: Step) -> Step:
+    empty = {use.variable: "" for use in step.secrets if _is_read_token(use)}
+    secrets = tuple(use for use in step.secrets if use.variable not in empty)
+    return replace(step, secrets=secrets, env={**step.env, **empty})
+
+
+def _empty_token_warning(task: Task) -> Finding:
+    message = f"this run has no provider token, so the steps that only read get an empty one, as in '{task.name}'"
+    hint = f"if they need a token: pistage secret set {STORED_PROVIDER_TOKEN} --server ''"
+    return Finding(
+        severity="warning", code="empty-secret", path="provider_token", message=message, hint=hint, line=0, column=0
+    )
 
 
 def _missing_secret_reason(secret: str, reserved: Container[str]) -> str:

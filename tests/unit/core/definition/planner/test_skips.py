@@ -109,3 +109,23 @@ def test_a_skip_is_external_if_it_depends_on_the_git_context_or_a_secret(task: s
     commit = a_commit(text, {"lib/gated.yaml": action}, event=GitEvent.LOCAL)
     planned = build_plan(text, actions=lambda _: None, commit=commit)
     assert skip_steps_without_secrets(planned, {"known"}).has_external_skips is is_external
+
+
+@pytest.mark.parametrize(
+    ("token", "known", "is_skipped", "env"),
+    [
+        ("true", (), False, {"PROVIDER_TOKEN": ""}),
+        ("{variable: [A, B], permissions: {contents: read, issues: read}}", (), False, {"A": "", "B": ""}),
+        ("{permissions: {contents: read, issues: write}}", (), True, {}),
+        ("true", ("provider-token",), False, {}),
+    ],
+)
+def test_a_missing_provider_token_skips_only_a_step_that_may_write(
+    token: str, known: tuple[str, ...], is_skipped: bool, env: dict[str, str]
+) -> None:
+    text = f"image: alpine\ntasks: {{a: {{provider_token: {token}, run: make}}}}"
+    planned = build_plan(text, actions=lambda _: None, commit=a_commit(text, event=GitEvent.LOCAL))
+    local = skip_steps_without_secrets(planned, known)
+    (step,) = local.plan.tasks[0].steps()
+    assert (step.skip_reason is not None, local.has_external_skips, step.env) == (is_skipped, is_skipped, env)
+    assert bool(step.secrets) is not bool(env)

@@ -8,7 +8,7 @@ The engine's local copy of an image is one of three kinds:
 - From a registry. It is updated when its tag has moved.
 - Built locally. It is never pulled over, because other pipelines rely on it.
 - Untraced: it has a digest, but nothing proves that it came from a registry. It is treated as built locally until the
-  registry turns out to have that digest.
+  registry turns out to have that digest. No refusal is stored, because the registry or the login may recover.
 
 As a shortcut, the agent may ask the registry itself whether a tag is unchanged (see `direct_checks`). These direct
 checks of an image begin only after a trial, in which the agent has got the same digest as the engine.
@@ -17,6 +17,7 @@ checks of an image begin only after a trial, in which the agent has got the same
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Container, Mapping
 from enum import Enum, auto
 from functools import partial
@@ -46,8 +47,10 @@ from pistage.agent.runtimes.docker.pulled_images import OwnImages
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import digest_in, with_digest
+from pistage.value import Frozen
 
 _RECHECK_S: Final = 5.0  # how long to wait for a digest after a failed pull
+_REFUSAL_S: Final = 600.0  # how long a registry is not asked again for a digest that it has refused
 
 
 class _TagState(Enum):
@@ -56,6 +59,13 @@ class _TagState(Enum):
     UNCHANGED = auto()
     MOVED = auto()
     UNKNOWN = auto()  # the registry could not be asked
+
+
+class _Refusal(Frozen):
+    """A registry's answer that it lacks the digest of an untraced copy, or denies access to it."""
+
+    status: int
+    ends_s: float  # monotonic
 
 
 class _Images(Protocol):
@@ -84,6 +94,7 @@ class EngineSource:
         self.is_podman = False
         self._untraced: dict[str, str] = {}  # image name -> digest of a local copy of unknown origin
         self.untraced: Container[str] = self._untraced  # a read-only view of its names
+        self._refusals: dict[tuple[str, int], _Refusal] = {}  # by pin and hash of the login
 
     async def close(self) -> None:
         """Close the connections to registries."""
@@ -197,26 +208,26 @@ class EngineSource:
     ) -> bool:
         """Return whether the local copy of an image came from the registry, and was not built locally.
 
-        The test is to pull the copy's `digest`. The outcome is stored, so the test runs only once per image and
-        registry user. If the registry lacks the digest, the first call raises RegistryError, whose message tells the
-        user that the copy is treated as built locally. Later calls return False.
+        The test is to pull the copy's `digest`. A success is stored, so the test then runs only once per image. If the
+        registry lacks the digest or denies access, the call raises RegistryError, whose message tells the user that
+        the copy may have been built locally. For `_REFUSAL_S`, later calls do not ask again. They return False for a
+        missing digest, and repeat the error for a denial, which leaves the origin unknown.
         """
-        # A negative outcome is stored among the known digests, under a key that cannot be an image name.
-        refusal_key = f"{name} refused to {auth.username if auth else ''}"
-        if self._registry_digests.get(refusal_key) == digest:
-            return False
+        pin = with_digest(name, digest)
+        self._refusals = {key: one for key, one in self._refusals.items() if one.ends_s > time.monotonic()}
+        if (refusal := self._refusals.get((pin, hash(auth)))) is not None:
+            if refusal.status == HTTPStatus.NOT_FOUND:
+                return False
+            raise _treated_as_local(refusal.status)
         try:
             with translated_errors(), as_registry_error():
                 on_line = partial(report_download, on_answer)
-                await self._images.engine.pull(
-                    with_digest(name, digest), auth, timeout_s=self._timeout_s, on_line=on_line
-                )
+                await self._images.engine.pull(pin, auth, timeout_s=self._timeout_s, on_line=on_line)
         except RegistryError as error:
-            if error.status != HTTPStatus.NOT_FOUND:
+            if error.status not in {HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN}:
                 raise
-            self._registry_digests.put(refusal_key, digest)
-            reason = "its registry does not have it, so the copy is treated as built locally"
-            raise RegistryError(reason, status=error.status) from None
+            self._refusals[pin, hash(auth)] = _Refusal(status=error.status, ends_s=time.monotonic() + _REFUSAL_S)
+            raise _treated_as_local(error.status) from None
         self._registry_digests.put(name, digest)
         return True
 
@@ -306,3 +317,8 @@ def note_pull_line(progress: PullProgress, line: Mapping[str, Any]) -> None:
             size = progress.sizes[layer] or detail.get("total", 0)  # 0 means that the size was not reported yet
             progress.sizes[layer] = size
             progress.received[layer] = size
+
+
+def _treated_as_local(status: int) -> RegistryError:
+    answer = "does not have it" if status == HTTPStatus.NOT_FOUND else "denies access to it"
+    return RegistryError(f"its registry {answer}, so the copy may have been built locally", status=status)

@@ -19,7 +19,16 @@ from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest
 
 #: Engines report a registry's HTTP status only in the error message.
 _RATE_LIMITED: Final = re.compile(r"too ?many ?requests|\b(?:status|HTTP|code):? 429\b", re.IGNORECASE)
-_REFUSED: Final = re.compile(r"not found|unknown|denied|unauthorized|forbidden|auth credentials", re.IGNORECASE)
+_SERVER_ERROR: Final = re.compile(r"\b5\d\d [A-Z]|\bHTTP 5\d\d\b")  # as in "503 Service Unavailable"
+_DENIED: Final = re.compile(
+    r"denied|unauthorized|forbidden|auth credentials|authentication required|\b(?:status|HTTP|code):? 40[13]\b",
+    re.IGNORECASE,
+)
+#: The bare word "unknown" proves nothing. Docker puts it before every answer without a JSON body, and Go describes an
+#: untrusted certificate with it.
+_MISSING: Final = re.compile(
+    r"(?:manifest|name)[ _]unknown|not found\s*$|\b404 Not Found|\b(?:status|HTTP|code):? 404\b", re.IGNORECASE
+)
 _UNKNOWN_STATUS: Final = 0  # the HTTP status of a RegistryError if the message does not reveal it
 #: The statuses with which a pull reports the layers of an image. They usually mean that the image is new.
 _LAYER_STATUSES: Final = frozenset({"Pulling fs layer", "Already exists"})
@@ -98,9 +107,13 @@ def repository_digests(image: Mapping[str, Any], name: str) -> list[str]:
 
 
 def _guess_registry_status(error: EngineError) -> int:
-    """Guess the registry's HTTP status. A denial counts as 404, since registries also deny access to missing images."""
+    """Guess the registry's HTTP status from an engine's message."""
     if error.status == HTTPStatus.TOO_MANY_REQUESTS or _RATE_LIMITED.search(error.message):
         return HTTPStatus.TOO_MANY_REQUESTS
-    if _REFUSED.search(error.message):
+    if _SERVER_ERROR.search(error.message):
+        return _UNKNOWN_STATUS
+    if _DENIED.search(error.message):
+        return HTTPStatus.FORBIDDEN
+    if _MISSING.search(error.message):
         return HTTPStatus.NOT_FOUND
     return _UNKNOWN_STATUS

@@ -10,6 +10,7 @@ import pytest
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages, failed_pull
+from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.registry.tags import ResolvedTag, TagResolver
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.image_source import EngineSource
@@ -250,3 +251,50 @@ async def test_a_failed_pull_fails_the_task_if_the_tag_has_moved_or_the_policy_i
     with pytest.raises(ExecutionError, match="had enough") as caught:
         await resolved(FailingEngine(statuses, digest), tmp_path, policy)
     assert caught.value.failure is FailureClass.PULL
+
+
+# --- copies of unknown origin ---
+
+
+class RefusingEngine:
+    """An engine whose copy of `NAME` has an unknown origin. Its pulls fail with `refusal`, until that is empty."""
+
+    def __init__(self, refusal: str) -> None:
+        self.refusal = refusal
+
+    async def image(self, _: str) -> dict[str, Any]:
+        return {"Id": "sha256:0", "RepoDigests": [f"registry.example.org/shop@{LOCAL}"]}
+
+    async def pull(self, *_: object, timeout_s: float, on_line: Callable[[Any], None]) -> None:
+        if self.refusal:
+            raise EngineError(500, self.refusal)
+        on_line({"status": f"Digest: {MOVED}"})
+
+
+@pytest.mark.parametrize(
+    ("refusal", "status"),
+    [
+        ("unknown: unexpected status from HEAD request to https://r/v2/: 503 Service Unavailable", 0),
+        ("unknown: tls: failed to verify certificate: x509: certificate signed by unknown authority", 0),
+        ("unexpected status: 502 Bad Gateway: upstream not found", 0),
+        ("unauthorized: the token has expired", 403),
+        ("pull access denied for shop, repository does not exist or may require 'docker login'", 403),
+        ('failed to resolve reference "shop@sha256:1": shop@sha256:1: not found', 404),
+        ("error parsing HTTP 404 response body: unexpected end of JSON input", 404),
+        ("reading manifest sha256:1 in shop: manifest unknown", 404),
+    ],
+)
+async def test_no_registry_error_makes_an_image_local_for_good(tmp_path: Path, refusal: str, status: int) -> None:
+    engine: Any = RefusingEngine(refusal)
+    source = EngineSource(images(engine), OwnImages(engine, tmp_path / "own"), AgentConfig(data_dir=tmp_path))
+    source.digests_prove_origin = False
+    local = await source.find_local(NAME)
+    with pytest.raises(RegistryError) as caught:
+        await source.look_up(NAME, None, local, lambda: None)
+    assert (caught.value.status, list(tmp_path.iterdir())) == (status, [])
+    engine.refusal = ""
+    if status == 404:
+        assert await source.look_up(NAME, None, local, lambda: None) == local
+    if status:
+        await asyncio.sleep(601)
+    assert await source.look_up(NAME, None, local, lambda: None) == f"{NAME}@{MOVED}"

@@ -559,7 +559,7 @@ class AgentConfig(_Section):
     pull: Annotated[
         Literal["always", "missing", "never"] | None,
         "pull policy of images for which a pipeline sets none: always, missing or never (default: resolve each tag,"
-        " and use the local copy if the registry is unavailable)",
+        " and use the local copy if the registry is unavailable, except in a deployment)",
     ] = None
     pull_timeout: Annotated[Seconds, "timeout for pulling an image or fetching a checkout"] = 1800.0
     provider_wait: Annotated[

@@ -250,6 +250,7 @@ class Assign(Tagged, tag="assign"):
     needs_runnable_image: bool = False  # whether another task starts a container from this task's output `image`
     stores_checkout_as: str = ""  # the name of the artifact in which to store the checkout, if a rollback may need it
     stored_checkout: str = ""  # the bundle from which a task of a rollback takes its checkout
+    earlier_digests: Mapping[str, str] = field(default_factory=dict)  # for a rollback: what its release ran, by image
     is_probe: bool = False  # the task tests a condition: its exit code 75 means "not yet", and is not a failure
     rerun: Rerun | None = None  # sent only by masters of 0.5.0, and ignored
 

@@ -32,6 +32,7 @@ ADDED[9] |= {"artifacts.needs_each_path", "cache.is_exact_by_default", "cache.ke
 ADDED[9] |= {"matrix.repeats_equal_items", "text.refuses_denials", "commit.exempt_files"}
 ADDED[8] = {"wait.date", "runs.reruns", "retry_run.warnings"}
 ADDED[8] |= {"put_secret.create_key", "events[finished].problem", "verdicts.refusal_problem"}
+ADDED[9] |= {"tasks.checks_tags"}
 ADDED[7] |= {"tasks.variants", "legs.variant"}
 ADDED[7] |= {"tasks.concurrency", "plan.parameters", "plans.parameters"}
 ADDED[7] |= {"tasks.wait", "plan.run_timeout_s", "plans.run_timeout_s"}

@@ -53,6 +53,7 @@ GUARDED: Final = {
         "renews_layers": "an untrusted run replaces only the layers and tools of its own contributor",
         "has_docker": "`allow_untrusted_docker` of agents",
         "deploys": "the leader refuses every deployment of an untrusted run",
+        "checks_tags": "only a deployment has it, which the leader refuses",
         "is_retirement": "a retirement is a deployment, which the leader refuses",
     },
     Context: {

@@ -72,16 +72,19 @@ class AttemptPulls:
         self.record: Callable[[str, str, bool], Awaitable[str]] = _keep_digest
         self.time_pull_or_start: Callable[[Phase], AbstractContextManager[object]] = nullcontext
         self._awaited_pulls: list[tuple[str, PullProgress]] = []
+        self._outage_by_image: dict[str, str] = {}  # why the attempt waits for the registry of an image
         # Messages for the user that `take_notes` has not returned yet. The keys only prevent duplicates: the summary of
         # a pull has the image's name as its key, and every other message is its own key.
         self._notes: dict[str, str] = {}
 
     @property
     def sentence(self) -> str:
-        """Describe the pulls in progress, or return "".
+        """Describe a wait for a registry or the pulls in progress, or return "".
 
         Image names come last, since narrow screens truncate the line.
         """
+        if self._outage_by_image:
+            return next(iter(self._outage_by_image.values()))
         pulls = {name: progress for name, progress in self._awaited_pulls if progress.has_begun}
         if not pulls:
             return ""
@@ -89,6 +92,15 @@ class AttemptPulls:
         amounts = "; ".join(str(progress) for progress in pulls.values())
         names = ", ".join(pulls)
         return f"pulling {what} ({amounts}): {names}"
+
+    async def report_outage(self, name: str, sentence: str) -> None:
+        """Report why the attempt waits for the registry of the image `name`. An empty `sentence` ends the wait."""
+        if sentence:
+            self._outage_by_image[name] = sentence
+        else:
+            self._outage_by_image.pop(name, None)
+        if self.tell is not None:
+            await self.tell(self.sentence)
 
     def add_note(self, note: str) -> None:
         """Queue a message about an image, to be displayed with the next step that starts."""

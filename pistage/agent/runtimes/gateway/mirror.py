@@ -92,6 +92,7 @@ class RegistryMirror:
         self._warn = remark
         self._logins = AttemptLogins(assign, fetch_login)
         self._owner = assign.image_owner
+        self._checks_tags = assign.task.checks_tags
         # There are two tag resolvers. `_own.tags` is the runtime's, for its own copies of images. `_tags` is the
         # mirror's, and asks the registry through `find_local` and `look_up` below.
         self._own = store.own
@@ -280,7 +281,11 @@ class RegistryMirror:
 
         async def resolve(tags: TagResolver) -> ResolvedTag:
             # An image without a known version is not looked up. Its pin is "", and its manifest is fetched by tag.
-            return await tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
+            found = await tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
+            if found.problem and self._checks_tags:
+                # The engine cannot wait long for an answer. After an error, it asks the registry itself.
+                return ResolvedTag(pin=await tags.check(name, find_auth))
+            return found
 
         own_pin = await self._own.tags.source.find_local(name)  # "" if there is no own copy
         if own_pin and not digest_in(own_pin):  # it is only an image id, but a lookup may still find a digest

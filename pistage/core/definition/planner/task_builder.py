@@ -41,6 +41,7 @@ from pistage.core.plans.plan import (
     When,
     Workspace,
 )
+from pistage.core.plans.registries import digest_in
 from pistage.core.plans.runtime_expressions import LateKind, LateText, LateValue, Matrix
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import SharedParameters, size_of
@@ -231,9 +232,17 @@ class TaskBuilder(Mutable, kw_only=False):
             "approval": self._approval,
             "deploys": self._environment,
             "is_retirement": self._is_retirement,
+            "checks_tags": self._environment is not None and self._follows_tags(body),
             "checkout": self.checkout,
             "has_docker": self.has_docker,
         }
+
+    def _follows_tags(self, body: Block) -> bool:
+        """Return whether the task may use an image by its tag, without a pull policy."""
+        if self.has_docker or any(step.build for step in body.steps()):
+            return True
+        containers: list[Context | Service] = [*self.contexts, *self.services.values()]
+        return any(one.image and one.pull is None and not digest_in(one.image) for one in containers)
 
     def new_context(
         self, image: str, settings: SharedSettings, auth: RegistryAuth | None = None, *, language: str | None = None

@@ -191,6 +191,8 @@ async def _assignment_or_end(
             assign = replace(assign, used_volumes=await _used_volumes(snapshot, attempt, assign))
         if attempt.has_deployment and attempt.agent_supports(Feature.STORED_CHECKOUTS):
             assign = await _with_stored_checkout(snapshot, assign, attempt)
+        if assign.task.checks_tags and attempt.retry_of:
+            assign = replace(assign, earlier_digests=await image_queries.digests_of_release(snapshot, attempt.id))
         if assign.task.has_build:
             assign = await _with_build_storage(snapshot, assign, attempt)
         run_url = ""

@@ -9,6 +9,7 @@ An agent uploads a built image only if a later task may use it. `dependents` fin
 
 from __future__ import annotations
 
+import json
 from sqlite3 import Row
 from typing import Final
 
@@ -171,3 +172,26 @@ def runs_image(task: Task, builder: str) -> bool:
     images = [late for late in task.late if late.kind is LateKind.IMAGE]
     paths = (path for image in images for path in paths_read_by(image.text))
     return any(one[:2] == ("needs", builder) and one[-2:] == ("outputs", "image") for one in paths)
+
+
+# Selects the images of the deployment that the attempt ?1 restores, if that attempt belongs to a rollback. A rollback
+# is a retry of its target, and may itself be retried, so `retried` follows `retry_of` to the nearest success of the
+# same task. None of these runs is compacted while the rollback is unfinished.
+_OF_RESTORED_RELEASE: Final = """
+WITH RECURSIVE retried (id, task, distance) AS (
+  SELECT run.retry_of, task.name, 1 FROM attempt JOIN task USING (run_id, position)
+  CROSS JOIN run ON run.id = task.run_id
+  CROSS JOIN deployment ON deployment.run_id = run.id AND deployment.position = COALESCE(task.leg_of, task.position)
+  WHERE attempt.id = ?1 AND deployment.is_rollback
+  UNION ALL
+  SELECT run.retry_of, retried.task, distance + 1 FROM retried CROSS JOIN run ON run.id = retried.id)
+SELECT attempt.images FROM retried CROSS JOIN task ON task.run_id = retried.id AND task.name = retried.task
+CROSS JOIN attempt ON attempt.run_id = task.run_id AND attempt.position = task.position
+WHERE attempt.state = 'succeeded' ORDER BY distance, attempt.number DESC LIMIT 1
+"""
+
+
+async def digests_of_release(snapshot: Snapshot, attempt_id: str) -> dict[str, str]:
+    """Return the digest of each image in the release that an attempt restores. Only a rollback has such a release."""
+    images = json.loads(await snapshot.value(_OF_RESTORED_RELEASE, (attempt_id,)) or "{}")
+    return {name: digest for name, (digest, _is_shared) in images.items() if digest}

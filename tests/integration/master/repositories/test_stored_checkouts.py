@@ -11,6 +11,7 @@ import pytest
 
 from pistage import wire
 from pistage.background import running
+from pistage.core.attempt_events import ImageResolved
 from pistage.core.commands import ArtifactStored, versions
 from pistage.core.features import Feature
 from pistage.wire.stored_files import UploadRequest, pack_fields
@@ -140,3 +141,28 @@ async def test_older_programs_store_no_checkout(tmp_path: Path, monkeypatch: pyt
     async with a_watched(tmp_path, SHIP) as watched, an_agent(watched.api, features=features) as (agent, _):
         await (ci := Releases(watched, watched.api, agent)).push()
         assert await ci.work() == [""]
+
+
+async def test_only_a_rollback_and_its_retry_get_the_image_digests_of_their_release(tmp_path: Path) -> None:
+    async def deploy(digit: str, exit_code: int = 0) -> dict[str, str]:
+        await ci.agent.accept(assign := await ci.agent.receive(wire.Assign))
+        key = {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
+        await ci.agent.report(ImageResolved(**key, name="alpine", digest=f"sha256:{digit * 64}", is_shared=False))
+        await ci.agent.finish(assign, exit_code=exit_code)
+        ci.run_id = (await ci.watched.api.ended(assign.run_id))["id"]
+        return dict(assign.earlier_digests)
+
+    async def retry() -> None:
+        status, answer = await ci.watched.api.call("POST", f"/api/v1/runs/{ci.run_id}/retry", json={})
+        assert status == 201, answer
+
+    async with some_releases(tmp_path, SHIP) as ci:
+        assert await deploy("1") == {}
+        await ci.push()
+        await deploy("2")
+        await retry()
+        assert await deploy("2") == {}
+        await ci.roll_back()
+        assert await deploy("3", exit_code=1) == {"alpine": f"sha256:{'1' * 64}"}
+        await retry()
+        assert await deploy("1") == {"alpine": f"sha256:{'1' * 64}"}

@@ -94,6 +94,10 @@ class AttemptImages[Image]:
         """
         require_image(name)
         with self.pulls.time_pull_or_start(Phase.PULL):
+            if self._tags is not None and self._assign.task.checks_tags:
+                await self.resolve_tags()  # a deployment must not begin before it knows the images of its later steps
+                if self._tags.failed_check is not None:
+                    raise self._tags.failed_check
             if self._tags is not None and not self._tags.pin_of(name):
                 self._images.forget(name)
                 pull_by_name = partial(self._ensure, name, reference=name, auth=auth)

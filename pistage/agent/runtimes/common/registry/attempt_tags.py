@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -12,8 +13,10 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, FetchLogin
 from pistage.agent.runtimes.common.pulls import AttemptPulls
+from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
-from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.agent.runtimes.common.registry.tags import FindAuth, TagResolver, is_outage
+from pistage.core.backoff import BackoffDelay
 from pistage.core.plans.build_storage import STORED
 from pistage.core.plans.builds import built_digest, built_owner
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Service, Task
@@ -26,6 +29,7 @@ log = logging.getLogger(__name__)
 #: The journal key prefix for an image name. The value is the immutable reference that the name is pinned to, or "" if a
 #: Kubernetes node resolves the name.
 PIN: Final = "image:"
+_REGISTRY_WAIT_S: Final = 1800.0  # how long a deployment waits for a registry, unless its timeout ends first
 
 
 class AttemptTags:
@@ -53,6 +57,8 @@ class AttemptTags:
             if (pin := self._notes.read(PIN + name)) is not None:
                 self._pins[name] = pin
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        #: Why the task, a deployment, could not check one of its tags. It must then start no container.
+        self.failed_check: ExecutionError | None = None
 
     def pin_of(self, name: str) -> str:
         """Return the immutable reference that the image `name` is pinned to, or "" if it is not pinned."""
@@ -111,11 +117,53 @@ class AttemptTags:
         if is_unpushed_build and not found.pin:
             reason = f"image {name} was built without a push, and this agent does not have it: set `push: true`"
             raise ExecutionError(FailureClass.PULL, reason)
-        # Without a pull policy, a failed registry lookup falls back to an existing copy, so warn about that.
+        # Without a pull policy, only a task that does not deploy falls back to an existing copy after a failed lookup.
         if found.problem and self.policies[name] is None:
+            if self._assign.task.checks_tags:
+                return await self._pin_for_deployment(name, found.problem, logins, find_auth)
             copy = "the local copy" if found.pin else "any copy on its node"
             self.pulls.remark(f"image {name} may be outdated: the task uses {copy}, because {found.problem}")
         return found.pin
+
+    async def _pin_for_deployment(self, name: str, problem: str, logins: AttemptLogins, find_auth: FindAuth) -> str:
+        """Return the digest that a rollback ran before, if the agent has it, or else wait for the registry's answer.
+
+        `problem` says why the first lookup has failed. Raises ExecutionError if the registry refuses or stays away.
+        """
+        if digest := self._assign.earlier_digests.get(name):
+            pin = with_digest(name, digest)
+            if await self._resolver.source.find_local(pin):
+                self.pulls.remark(f"image {name} is {digest}, as in the release that is restored, because {problem}")
+                return pin
+        if self.failed_check is None:
+            try:
+                return await self._wait_for_registry(name, find_auth)
+            except RegistryError as error:
+                reason = f"a deployment needs the current image {name}, but its tag could not be checked: {error}"
+                self.failed_check = logins.explained(ExecutionError(FailureClass.PULL, f"{reason}; {self._remedy}"))
+        raise self.failed_check
+
+    async def _wait_for_registry(self, name: str, find_auth: FindAuth) -> str:
+        """Check the tag `name` until its registry answers. Raise RegistryError for a refusal, or after too long."""
+        ends_s = time.monotonic() + _REGISTRY_WAIT_S
+        delay = BackoffDelay(1.0, 30.0)
+        try:
+            while True:
+                try:
+                    return await self._resolver.check(name, find_auth)
+                except RegistryError as error:
+                    if not is_outage(error.status) or time.monotonic() >= ends_s:
+                        raise
+                    await self.pulls.report_outage(name, f"waiting for the registry of {name}: {error}; {self._remedy}")
+                await asyncio.sleep(delay.take())
+        finally:
+            await self.pulls.report_outage(name, "")
+
+    @property
+    def _remedy(self) -> str:
+        if self._resolver.source.is_remote:
+            return "write `pull: always` to let the node check it, or `pull: missing` to use any copy on the node"
+        return "write `pull: missing` to use the local copy"
 
     def _is_built_by_other_owner(self, name: str) -> bool:
         """Return whether `name` is an image that a run built without pushing it, and that this attempt may not use.

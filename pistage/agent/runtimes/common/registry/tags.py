@@ -124,6 +124,27 @@ class TagResolver:
             return ResolvedTag(pin=local)
         return await self._look_up_or_fall_back(name, find_auth, local, fallback=local)
 
+    async def check(self, name: str, find_auth: FindAuth) -> str:
+        """Return the registry's pin for `name`, for a task that may not fall back to an unchecked copy.
+
+        This asks even during an outage, and gives a slow registry time. An untraced copy whose digest the registry
+        lacks was built locally, so its own pin is returned. Raises RegistryError if the registry provides no digest.
+        """
+        local = await self.source.find_local(name)
+        auth = await find_auth()
+        pin_or_error = await self._look_up_in_background(name, auth, local, asyncio.Event())
+        match pin_or_error:
+            case str():
+                return pin_or_error
+            case TimeoutError():
+                raise RegistryError(f"{registry_of(name)} did not answer within {_SLOW_ANSWER_S:g} s")
+            case RegistryError(status=HTTPStatus.NOT_FOUND) if name in self.source.untraced:
+                return local
+            case RegistryError():
+                raise RegistryError(mask_password(str(pin_or_error), auth), status=pin_or_error.status)
+            case _:
+                raise pin_or_error
+
     def _needs_no_lookup(self, name: str, local: str) -> bool:
         """Return whether no registry can have a newer image: `name` has a digest, or the image is only local."""
         if digest_in(name):
@@ -224,6 +245,12 @@ class ResolvingRuntime(Protocol):
         """Return the runtime's tag resolver. Raises ExecutionError if the runtime is not open yet."""
 
 
+def is_outage(status: int) -> bool:
+    """Return whether a request that failed with this HTTP status, or with 0 for none, may succeed after a wait."""
+    is_about_image = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
+    return status in {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.REQUEST_TIMEOUT} or not is_about_image
+
+
 def _pause_after(status: int, spent_s: float) -> float:
     """Return how many seconds to back off from tag lookups in a registry after a failed request.
 
@@ -233,5 +260,4 @@ def _pause_after(status: int, spent_s: float) -> float:
     """
     if status == HTTPStatus.TOO_MANY_REQUESTS:
         return _OUTAGE_S
-    is_about_image = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
-    return 0.0 if is_about_image else _OUTAGE_S * min(1.0, spent_s / _ANSWER_S)
+    return _OUTAGE_S * min(1.0, spent_s / _ANSWER_S) if is_outage(status) else 0.0

@@ -68,7 +68,9 @@ async def registry() -> AsyncIterator[FakeRegistry]:
 async def pullers(tmp_path: Path, registry: FakeRegistry) -> AsyncIterator[Pullers]:
     """Yield a function that starts the same agent again, with one attempt whose stored login has `password`."""
 
-    async def start(password: str = "", *, is_nested: bool = False, owner: str = "", **settings: Any) -> Puller:
+    async def start(
+        password: str = "", *, is_nested: bool = False, owner: str = "", checks_tags: bool = False, **settings: Any
+    ) -> Puller:
         async def fetch_login(*_: object) -> RegistryLogin | None:
             return RegistryLogin(username=USER, password=password) if password else None
 
@@ -82,7 +84,7 @@ async def pullers(tmp_path: Path, registry: FakeRegistry) -> AsyncIterator[Pulle
         ids = dict.fromkeys(("attempt_id", "run_id", "run_name", "cluster_id"), "a")
         assign = Assign(**ids, fence=1, run_number=1, number=1, task=task(script("")), registries=(registry.address,))
         remarks: list[str] = []
-        assign = replace(assign, image_owner=owner)
+        assign = replace(assign, image_owner=owner, task=replace(assign.task, checks_tags=checks_tags))
         mirror = RegistryMirror(store.gateway, assign, fetch_login, nested, remarks.append)
         return Puller(await stack.enter_async_context(TestClient(RawTestServer(mirror.handle))), store, remarks, mirror)
 
@@ -177,6 +179,8 @@ async def test_the_cached_image_is_used_in_an_outage_but_not_after_a_refusal(
     assert await (puller := await pullers()).layers(name) == [BASE.blob]
     assert "may be outdated" in puller.remarks[0]
     assert await (await pullers(pull="always")).layers(name) is None
+    assert await (await pullers(checks_tags=True)).layers(name) is None
+    assert await (await pullers(checks_tags=True, pull="missing")).layers(name) == [BASE.blob]
     registry.instead["latest"] = answering(403)
     assert await (await pullers()).layers(name) is None
 

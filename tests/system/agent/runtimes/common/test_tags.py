@@ -191,6 +191,26 @@ async def test_the_local_copy_is_used_with_a_note_if_the_registry_fails(
             assert "(pull: always)" in (await smoke(api, tag.name, pull="always")).tasks["main"]["reason"]
 
 
+@pytest.mark.by_day("docker")
+async def test_a_deployment_waits_for_the_registry_and_fails_if_it_refuses(
+    api: Api, tag: MovingTag, tmp_path: Path, settings: dict[str, Any]
+) -> None:
+    async def fail_twice(_: web.BaseRequest) -> web.Response | None:
+        return web.Response(status=429) if tag.lookups <= lookups + 2 else None
+
+    tag.push("one")
+    async with working(api, tmp_path, settings):
+        await smoke(api, tag.name)
+        tag.fail(404)
+        refused = await smoke(api, tag.name, deploys="production")
+        assert "write `pull: missing`" in refused.tasks["main"]["reason"]
+        assert await version_in(api, tag.name, deploys="production", pull="missing") == "one"
+        tag.push("two")
+        lookups = tag.lookups
+        tag.registry.instead["latest"] = fail_twice
+        assert await version_in(api, tag.name, deploys="production") == "two"
+
+
 @pytest.mark.by_day("oci")
 async def test_later_tasks_see_a_moved_tag_despite_a_slow_registry(
     api: Api, tag: MovingTag, tmp_path: Path, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch

@@ -222,7 +222,8 @@ def _yaml_lines_of(starter: StarterTask) -> Iterator[str]:
         if commands:
             yield f"    - name: {name}"
             if cached:
-                yield f"      cache: {{paths: [{cached}], key: {starter.task}-{name}, files: [{files}]}}"
+                fallback = "" if name == recipe.exactly_cached_step else ", fallback: true"
+                yield f"      cache: {{paths: [{cached}], key: {starter.task}-{name}, files: [{files}]{fallback}}}"
             yield "      run: |"
             yield from (f"        {command}" for command in commands)
 

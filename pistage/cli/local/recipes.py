@@ -40,6 +40,9 @@ class Recipe:
     install_cache: str = ""  # comma-separated paths, inserted into a YAML list
     build_cache: str = ""
     locks: tuple[str, ...] = ()  # files whose content keys the caches, if they exist
+    # The step whose cache holds installed or compiled files. The others hold downloads, or files that are named by
+    # their content, so they may fall back to the cache of other `locks`.
+    exactly_cached_step: str = ""
     reports: str = ""  # entries to insert into a YAML mapping
     shell: str = ""
     tools: ToolSet = ()
@@ -137,7 +140,9 @@ def _with_junit_reporter(test: str, script: str, *, tool: str, version: int, has
         return f"{with_options} --reporter=default --reporter=junit --outputFile=junit.xml"
     if re.match(r"\s*(\w+=\S* +)*jest(\s|$)", last) and has_jest_junit:
         return f"JEST_JUNIT_OUTPUT_FILE=junit.xml {with_options} --reporters=default --reporters=jest-junit"
-    if re.match(r"\s*node .*--test(\s|$)", last) and version >= 20:  # Node.js 20 has a JUnit reporter
+    # A variable reaches every command. After a `cd` or `||`, though, the report may be elsewhere or missing.
+    runs_node_tests = re.search(r"(?:^|[;&])\s*(\w+=\S* +)*node [^;&|]*--test(\s|;|$)", script)
+    if runs_node_tests and not re.search(r"\bcd |\|\|", script) and version >= 20:  # Node.js 20 has a JUnit reporter
         return f"NODE_OPTIONS='{_NODE_SPEC} {_NODE_JUNIT}' {test}"
     return test
 
@@ -181,6 +186,7 @@ def bundler(read: Read) -> Recipe:
         image=f"ruby:{version_of('ruby', read)}",
         install=("bundle install",),
         install_cache="/usr/local/bundle",
+        exactly_cached_step="install",
         locks=("Gemfile.lock",),
         test=("bundle exec rspec" if has_rspec else "bundle exec rake",),
     )
@@ -266,6 +272,7 @@ CARGO: Final = Recipe(
     install_cache="/usr/local/cargo/registry, /usr/local/cargo/git",
     build=("cargo test --workspace --no-run",),
     build_cache="target",
+    exactly_cached_step="build",
     locks=("Cargo.lock",),
     test=("cargo test --workspace --no-fail-fast",),
 )

@@ -45,6 +45,12 @@ CHOICES = [
     (package("tsc && vitest run"), "npm run test -- --reporter=default --reporter=junit --outputFile=junit.xml"),
     (package("vitest run && tsd"), "npm run test"),
     (package("node --test --test-reporter=dot"), "npm run test"),
+    (package("cd web && node --test"), "npm run test"),
+    (
+        package("node --test && tsd"),
+        "NODE_OPTIONS='--test-reporter=spec --test-reporter-destination=stdout"
+        " --test-reporter=junit --test-reporter-destination=junit.xml' npm run test",
+    ),
     (package("jest"), "npm run test"),
     (
         package("TZ=UTC jest", devDependencies={"jest-junit": "16"}) | {"yarn.lock": ""},
@@ -194,3 +200,9 @@ def test_the_suggested_release_publishes_only_the_default_branch_after_the_tests
         *others, release = plan_at(a_commit(text, default_branch="main", **facts)).tasks
         assert (release.skip_reason is None) == (not facts)
         assert release.checkout is None and {*release.needs} == {one.name for one in others}
+
+
+def test_only_caches_of_installed_or_compiled_files_do_not_fall_back() -> None:
+    lines = [line for starter in STARTERS for line in definition_of([starter]).splitlines() if "cache:" in line]
+    exact = [line.partition("key: ")[2].partition(",")[0] for line in lines if "fallback: true" not in line]
+    assert exact == ["rust-build", "ruby-install"]

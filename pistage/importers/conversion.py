@@ -165,6 +165,15 @@ class Conversion(Mutable, kw_only=False):
         except NotConvertedError as error:
             self.todo(draft, at, f"'{shortened(label)}': {error}")
 
+    @contextmanager
+    def keeping_reader(self) -> Iterator[None]:
+        """Restore `read` after the `with` block, in which a job may move the repository's files to a directory."""
+        read = self.read
+        try:
+            yield
+        finally:
+            self.read = read
+
     def apply(self, node: MapNode, rules: Mapping[str, KeyRule], draft: Draft, hints: Mapping[str, str]) -> None:
         """Convert each key of `node`, a mapping in another CI tool's file, with the key's rule in `rules`.
 

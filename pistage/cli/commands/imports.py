@@ -312,7 +312,15 @@ def _print_summary(items: list[_Item]) -> None:
     if todo_count := sum(map(_count_todos, written)):
         stdio.print_message(f"{todo_count} left to do: edit each `todo`, then check with pistage lint")
     elif written:
-        stdio.print_message(f"Next: pistage run {shlex.quote(written[0]['file'])}")
+        stdio.print_message(f"Next: {_next_step(written)}")
+
+
+def _next_step(written: list[_Item]) -> str:
+    """Suggest how to try the written files. No file is named, because any one of them might publish or deploy."""
+    top = find_tree_root(Path())
+    if top is not None and all(Path(item["file"]).resolve().is_relative_to(top / DIRECTORY) for item in written):
+        return "pistage run"  # it starts only the files of a push or a pull request
+    return "review each file, and then submit it with pistage run FILE"
 
 
 def _remaining_work(item: _Item) -> Iterator[str]:

@@ -39,6 +39,7 @@ from pistage.importers.github.languages import (
 from pistage.importers.github.publishing import PUBLISHING_ACTIONS
 from pistage.importers.github.rust import set_up_rust, set_up_rust_of_actions_rs, set_up_rust_with_flags
 from pistage.importers.github.tool_versions import take_program
+from pistage.importers.github.uv import set_up_uv
 
 #: Each reason for dropping an action, with the names of the actions, separated by spaces.
 _REASONS: Final = {
@@ -99,17 +100,6 @@ def _install_crates(step: ActionStep) -> str:
     return f"cargo install --locked {' '.join(crates)}\n"
 
 
-def _uv(step: ActionStep) -> str:
-    step.ignore("prune-cache cache-suffix github-token cache-python")
-    cache_downloads(step, "" if step.source("enable-cache") == "false" else "uv", "cache-dependency-glob")
-    python = step.source("python-version")
-    script = f"pip install {_requirement('uv', '==', step.text('version'))}\n"
-    script += f'export UV_PYTHON="{python}"; echo "UV_PYTHON=$UV_PYTHON" >>"$GITHUB_ENV"\n' if python else ""
-    if step.text("activate-environment") == "true":
-        script += 'uv venv\necho "$PWD/.venv/bin" >>"$GITHUB_PATH"; echo "VIRTUAL_ENV=$PWD/.venv" >>"$GITHUB_ENV"\n'
-    return script
-
-
 def _pnpm(step: ActionStep) -> str:
     package = step.job.conversion.read(step.text("package_json_file").removeprefix("./") or "package.json")
     declared = re.search(r'"packageManager"\s*:\s*"pnpm@([\d.]+)', package or "")
@@ -121,21 +111,21 @@ def _pnpm(step: ActionStep) -> str:
     step.ignore("standalone dest")
     cache_downloads(step, "pnpm" if step.text("cache") == "true" else "", "cache_dependency_path")
     # By default the store would be in the workspace, because that is another file system than the home directory.
-    script = f"npm install --global {_requirement('pnpm', '@', version)}\npnpm config set store-dir ~/.pnpm-store\n"
+    script = f"npm install --global {_npm_requirement('pnpm', version)}\npnpm config set store-dir ~/.pnpm-store\n"
     return script + ("pnpm recursive install\n" if install == "true" else "")
 
 
 def _bun(step: ActionStep) -> str:
-    package = _requirement("bun", "@", step.text("bun-version").removeprefix("v"))
+    package = _npm_requirement("bun", step.text("bun-version").removeprefix("v"))
     return f'npm install --global {package}\necho ~/.bun/bin >>"$GITHUB_PATH"\n'
 
 
-def _requirement(package: str, sign: str, version: str) -> str:
-    """Name a package and its version for pip (`sign` is `==`) or npm (`@`). `1.x` becomes `==1.*` or `@1`."""
-    version = re.sub(r"\.x$", ".*" if sign == "==" else "", version)
+def _npm_requirement(package: str, version: str) -> str:
+    """Name a package and its version for npm. `1.x` becomes `@1`."""
+    version = version.removesuffix(".x")
     if not re.fullmatch(r"|latest|\d[\d.*]*", version):
         raise NotConvertedError(f"write the command that installs {package} {shortened(version)}")
-    return package if version in {"", "latest"} else f"{package}{sign}{version}"
+    return package if version in {"", "latest"} else f"{package}@{version}"
 
 
 def _gradle(step: ActionStep) -> str:
@@ -232,7 +222,8 @@ def _never_skip(step: ActionStep) -> None:
 def _junit(step: ActionStep, key: str, default: str = "") -> None:
     step.ignore("check_name token github_token comment_mode", "the results appear in the run")
     paths = [step.scope.template(one) for one in step.lines(key)] or [default]
-    step.job.task.setdefault("reports", {"junit": []})["junit"] += paths
+    # By default, these actions fail neither for a failed test nor for a missing report.
+    step.job.task.setdefault("reports", {"junit": [], "strict": False})["junit"] += paths
     step.say("it became 'reports', so only a failed step fails the task")
 
 
@@ -253,7 +244,7 @@ ACTIONS: Final[Mapping[str, ActionConverter]] = {
     "actions-rs/toolchain": set_up_rust_of_actions_rs,
     "actions-rust-lang/setup-rust-toolchain": set_up_rust_with_flags,
     "taiki-e/install-action": _install_crates,
-    "astral-sh/setup-uv": _uv,
+    "astral-sh/setup-uv": set_up_uv,
     "pnpm/action-setup": _pnpm,
     "ramsey/composer-install": _composer,
     "fkirc/skip-duplicate-actions": _never_skip,

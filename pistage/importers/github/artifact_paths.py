@@ -7,6 +7,7 @@ A string such as `logs-${{ matrix.os }}` consists of "terms": literal text and e
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Final
 
 from pistage.importers.github.drafts import ActionStep
@@ -15,6 +16,15 @@ from pistage.importers.github.expressions import KnownTerm, VariesError
 #: The directory of the workspace into which scripts copy the files to upload.
 UPLOADS: Final = "_uploads"
 WILDCARD: Final = re.compile(r"(?<!\\)[*?\[]")
+
+
+def has_optional_paths(paths: Sequence[str]) -> bool:
+    """Return whether Pistage would require one of an artifact's `paths`, although any other is enough on GitHub.
+
+    Pistage requires each path without a wildcard. The paths are templates, and a leading `!` marks an exclusion.
+    """
+    included = [re.sub(r"\{\{.{0,500}?\}\}", "", path) for path in paths if not path.startswith("!")]
+    return len(included) > 1 and not all(map(WILDCARD.search, included))
 
 
 def name_pattern_of(step: ActionStep, source: str) -> str:

@@ -6,9 +6,9 @@ Pistage uploads only files of the workspace, under a fixed name. An upload is th
 - As a copy: a script copies the files to `_uploads/NAME/GITHUB_NAME/`, and the entry lists `_uploads/NAME/`. For
   example, `logs-${{ matrix.os }}` becomes the artifact `logs`, which contains the directory `logs-linux`.
 
-A copy is needed for files outside the workspace, and for a condition that only the shell can evaluate. It is also
-needed if a later job may download an "inexact" upload, whose name or existence is not known during the import. That
-job's script can then look for the directory with GitHub's name.
+A copy is needed for files outside the workspace, and for a condition or check that only the shell can evaluate. It is
+also needed if a later job may download an "inexact" upload, whose name or existence is not known during the import.
+That job's script can then look for the directory with GitHub's name.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Final
 
 from pistage.core.values.nodes import MapNode, Node, ScalarNode
 from pistage.importers.conversion import Draft, NotConvertedError
-from pistage.importers.github.artifact_paths import UPLOADS, WILDCARD, name_pattern_of, shell_glob
+from pistage.importers.github.artifact_paths import UPLOADS, WILDCARD, has_optional_paths, name_pattern_of, shell_glob
 from pistage.importers.github.drafts import EMBEDDED, ActionStep, UploadedArtifact
 from pistage.importers.github.expressions import RunningTerm
 from pistage.value import Frozen
@@ -62,7 +62,9 @@ def convert_upload(step: ActionStep) -> str:
     workspace_paths = _workspace_paths(step, lines)
     is_of_matrix = len(job.scope.jobs) > 1
     is_inexact = is_of_matrix or _is_uncertain(step, name_pattern)
-    is_copy = workspace_paths is None or (is_inexact and job.is_needed) or step.is_tested_by_script
+    # Only a script can require any one of several paths.
+    needs_script = step.is_tested_by_script or (is_required and has_optional_paths(workspace_paths or ()))
+    is_copy = workspace_paths is None or (is_inexact and job.is_needed) or needs_script
     # This comes before the task is changed, because it raises if the paths cannot be copied.
     copy_script = _copy_script(step, lines) if is_copy else ""
 
@@ -126,10 +128,11 @@ def _in_place(step: ActionStep, name: str, paths: list[str], *, is_required: boo
 
 
 def _is_uncertain(step: ActionStep, name_pattern: str) -> bool:
-    """Return whether an upload has a condition or a computed name, or may fail without failing its job."""
+    """Return whether an upload has a condition or a computed name, or may be missing when a later job runs."""
     may_fail = isinstance(step.at, MapNode) and "continue-on-error" in step.at.entries
     has_computed_name = "*" in name_pattern
-    return not step.is_unconditional or has_computed_name or may_fail
+    may_be_missing = may_fail or step.job.may_lack_uploads or step.state == "failure"
+    return not step.is_unconditional or has_computed_name or may_be_missing
 
 
 def _unused_name(name_pattern: str, artifacts: Draft) -> str:

@@ -18,8 +18,9 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from pistage.importers.conversion import Draft, NotConvertedError
-from pistage.importers.github.artifact_paths import WILDCARD, name_pattern_of, shell_glob
+from pistage.importers.github.artifact_paths import WILDCARD, has_optional_paths, name_pattern_of, shell_glob
 from pistage.importers.github.artifact_uploads import convert_pages_upload, convert_upload
+from pistage.importers.github.checkout import is_checkout_with_path
 from pistage.importers.github.drafts import ActionConverter, ActionStep, UploadedArtifact
 from pistage.importers.github.releases import convert_create_release, convert_release, convert_release_asset
 
@@ -50,6 +51,7 @@ def _convert_download(step: ActionStep) -> str:
         or not _can_download_first(step, wanted)
         or not all(_is_usable_directory(directory, files) for directory in by_directory)
         or any(upload.is_copy or _is_of_caller(upload) for upload in uploads)
+        or (bool(name) and any(has_optional_paths(upload.options["paths"]) for upload in uploads))
     )
     if needs_script:
         return _download_by_script(step, uploads, wanted, path or ".", is_merged=is_merged, is_required=bool(name))
@@ -74,7 +76,10 @@ def _matching_uploads(step: ActionStep, pattern: str) -> list[UploadedArtifact]:
 
 def _can_download_first(step: ActionStep, wanted: str) -> bool:
     """Return whether a download can move before the first step: it has a fixed name, always runs, follows no script."""
-    return "${{" not in wanted and step.is_unconditional and not step.job.contexts.has_own_script
+    job = step.job
+    # A checkout with `path` sets aside everything that is in the workspace at the start.
+    clears_workspace = job.copies_checkout or any(map(is_checkout_with_path, job.later))
+    return "${{" not in wanted and step.is_unconditional and not job.contexts.has_own_script and not clears_workspace
 
 
 def _is_usable_directory(directory: str, files: Draft) -> bool:

@@ -80,7 +80,8 @@ def cache_downloads(step: ActionStep, tool: str, files_input: str = "") -> None:
     key = "-".join([tool, *job_parts]) if tool in _COMPILED else tool
     if all(one["key"] != key for one in step.job.caches):
         paths = [_IN_RUST_IMAGE.get(one, one) for one in paths] if "rust" in step.job.toolchains else paths
-        step.job.caches.append({"paths": paths, "key": key, "files": files or default_files})
+        # Each of these caches holds downloads, or its action falls back to an older cache too.
+        step.job.caches.append({"paths": paths, "key": key, "files": files or default_files, "fallback": True})
 
 
 def with_caches(job: JobDraft, step: Draft) -> list[Draft]:
@@ -112,6 +113,7 @@ class _GitHubCache(Frozen):
     source_key: str  # the input `key`, as written
     source_paths: str  # the input `path`, as written
     has_restore_keys: bool
+    falls_back: bool  # one of `restore-keys` matches whatever the hashed files contain
     hashed_files: list[str]  # the patterns in the key's `hashFiles(…)`
     key: str  # converted, without the parts that vary
     paths: list[str]  # converted; empty if the paths or the key cannot be converted
@@ -134,7 +136,7 @@ def _cache(step: ActionStep) -> str:
     rust_paths = [] if "rust" in step.job.tools else _paths_in_rust_image(original.paths)
     cache: Draft = {"paths": [*original.paths, *rust_paths], "key": original.key}
     if original.hashed_files:
-        cache["files"] = original.hashed_files
+        cache |= {"files": original.hashed_files, "fallback": original.falls_back}
     step.job.caches.append(cache)
     if step.name == "actions/cache/restore":
         step.job.restored[original.source_paths] = cache
@@ -142,8 +144,7 @@ def _cache(step: ActionStep) -> str:
     if not has_same_hits or original.holds_only_downloads:
         return ""
     # Unlike GitHub, Pistage also saves changes after a hit. A key with the job's name keeps them from other jobs.
-    # `fallback` allows an older cache if the hashed files differ, as `restore-keys` does on GitHub.
-    cache |= {"key": f"{step.job.name}-{original.key}", "fallback": original.has_restore_keys}
+    cache["key"] = f"{step.job.name}-{original.key}"
     # The importer treats a step with this variable as a script, whose outputs later steps can read.
     step.scope.step["env"] = {"GITHUB_ACTION": step.id}
     return '[ "$PISTAGE_CACHE_HIT" != true ] || echo cache-hit=true >>"$GITHUB_OUTPUT"'
@@ -153,7 +154,8 @@ def _read_cache(step: ActionStep) -> _GitHubCache:
     step.ignore("save-always enablecrossosarchive upload-chunk-size")
     source_key = step.source("key")
     source_paths = step.source("path")
-    has_restore_keys = bool(step.source("restore-keys"))
+    restore_keys = step.source("restore-keys")
+    has_restore_keys = bool(restore_keys)
     if _is_per_run(source_key) and not has_restore_keys:
         raise NotConvertedError("this cache passes files between jobs: write 'artifacts' and 'files'")
     hashed_files = [file for arguments in _hash_arguments(source_key) for file in re.findall(r"'([^']+)'", arguments)]
@@ -167,6 +169,7 @@ def _read_cache(step: ActionStep) -> _GitHubCache:
         source_key=source_key,
         source_paths=source_paths,
         has_restore_keys=has_restore_keys,
+        falls_back=any(line.strip() and "hashFiles" not in line for line in restore_keys.splitlines()),
         hashed_files=hashed_files,
         key=key,
         paths=paths,

@@ -56,6 +56,7 @@ class JobDraft(Mutable):
     earlier: Mapping[str, object]  # the jobs that this job needs, directly or indirectly
     defaults: dict[str, str]  # the defaults for scripts: `shell` and `working-directory`
     is_needed: bool = True  # another job may need this one
+    may_lack_uploads: bool = False  # a job that needs this one may run although this one was skipped or has failed
 
     # The language whose official image the task gets, such as "rust". It is "container" if the job names its own
     # image, and "" while no image is chosen.
@@ -76,8 +77,13 @@ class JobDraft(Mutable):
     later: tuple[Node, ...] = ()  # the steps after the current one
     logins: list[ActionStep] = field(default_factory=list)  # the registry logins so far
     releases: dict[str, dict[str, str]] = field(default_factory=dict)  # `tag` and `draft` for each release step's ID
-    has_checkout: bool = False
+    has_checkout: bool = False  # the workspace itself has the repository's files
+    copies_checkout: bool = False  # a step copies the repository's files to a directory
     has_docker_setup: bool = False  # an action has prepared Docker, so some step uses it
+
+    @property
+    def needs_checkout(self) -> bool:
+        return self.has_checkout or self.copies_checkout
 
     def is_read_later(self, text: str) -> bool:
         """Return whether any key of a later step contains `text`, in any case."""

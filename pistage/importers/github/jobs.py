@@ -62,6 +62,7 @@ from pistage.importers.github.runs_on import runners_of
 from pistage.importers.github.secrets import make_secrets_optional, needs_its_secrets, note_shared_secrets
 from pistage.importers.github.service_options import service_keys_of
 from pistage.importers.github.steps import add_steps, minutes_in
+from pistage.importers.github.syntax import has_status_function
 from pistage.importers.github.tokens import request_tokens
 from pistage.importers.github.toolchains import finish_task
 from pistage.importers.matrix_rows import MatrixRows
@@ -104,10 +105,13 @@ class WorkflowJobs(Mutable):
     tasks: dict[str, Draft] = field(default_factory=dict)
     uploads: list[UploadedArtifact] = field(default_factory=list)
     needed: set[str] = field(default_factory=set)  # the tasks that another task may need
+    _tests_statuses: bool = False  # the `if` of some job has a status function, such as `!failure()`
 
     def convert(self, jobs: MapNode, start: JobCondition) -> dict[str, ConvertedJob]:
         """Convert `jobs`, which run only if `start` holds, and add them to `tasks`."""
         needs = {name: as_texts(as_mapping(job).get("needs")) for name, job in jobs.entries.items()}
+        conditions = (getattr(as_mapping(job).get("if"), "text", "") for job in jobs.entries.values())
+        self._tests_statuses = any(map(has_status_function, conditions))
         converted: dict[str, ConvertedJob] = {}
         ancestors: dict[str, dict[str, None]] = {}  # each job's direct and indirect dependencies, as an ordered set
         for name in _in_dependency_order(needs):
@@ -170,7 +174,7 @@ class WorkflowJobs(Mutable):
             return dropped_job(job.condition)
         if job.condition.keyword != "success" and "cancelled" in if_text:
             self.conversion.change(job.node, f"'{if_text}': cancelled() is true only if an earlier task was cancelled")
-        with self.conversion.attempt(task, job.node, job.name):
+        with self.conversion.attempt(task, job.node, job.name), self.conversion.keeping_reader():
             if "uses" in job.node.entries:
                 return self._add_calling_job(job)
             job = self._inline_actions(job)
@@ -248,6 +252,7 @@ class WorkflowJobs(Mutable):
             earlier=dict.fromkeys(self._artifact_sources(job.condition)),
             defaults=dict(self.defaults),
             is_needed=job.name in self.needed,
+            may_lack_uploads=self._may_lack_uploads(job),
         )
         task["needs"] = []
         task["steps"] = []
@@ -263,10 +268,16 @@ class WorkflowJobs(Mutable):
             task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
         self._set_tokens_and_secrets(task, node)
         # As on GitHub, the task gets a checkout only if a step asks for one. That step's conversion has set the key.
-        if not draft.has_checkout:
+        if not draft.needs_checkout:
             task["checkout"] = False
         task["steps"] = task["steps"] or [{"run": "ls"}]  # a harmless placeholder if no step remains
         return None
+
+    def _may_lack_uploads(self, job: _Job) -> bool:
+        """Return whether a later job may run although `job` has failed or was skipped."""
+        may_be_skipped = job.condition.when is not None
+        may_be_passed_over = self._tests_statuses or self.call is not None  # a caller's conditions are unknown here
+        return "continue-on-error" in job.node.entries or (may_be_skipped and may_be_passed_over)
 
     def _set_tokens_and_secrets(self, task: Draft, node: MapNode) -> None:
         """Convert the `permissions` of the job `node`, and make its secrets optional if it can run without them."""

@@ -10,6 +10,7 @@ from pistage.core.plans.plan import Compat
 from pistage.core.plans.shells import is_shell
 from pistage.core.values.nodes import MapNode, shortened
 from pistage.importers.conversion import NotConvertedError, as_text, escaped, has_command
+from pistage.importers.github.checkout import relative_to_workspace
 from pistage.importers.github.contexts import converted_script
 from pistage.importers.github.drafts import JobDraft
 from pistage.importers.github.expressions import ExpressionScope
@@ -72,9 +73,11 @@ def _enter_directory(job: JobDraft, node: MapNode, scope: ExpressionScope) -> li
     # The first component of the path, such as `web` for `/workspace/web/app`.
     top = posixpath.normpath(path or ".").removeprefix("/workspace/").partition("/")[0]
     # Pistage creates a `workdir` before the first step, which would break a `mkdir` in an earlier script.
-    may_be_made_earlier = top != "." and any(top in one for one in job.scripts)
+    may_be_made_earlier = top != "." and (job.copies_checkout or any(top in one for one in job.scripts))
     if path is None or ".." in path or may_be_made_earlier:
-        return [f'cd "{scope.word(term)}" || exit']
+        word = scope.word(term)
+        assignment, word = relative_to_workspace(word) if job.copies_checkout else ("", word)
+        return [f'{assignment}cd "{word}" || exit']
     scope.step["workdir"] = None if top == "." else escaped(path)
     return []
 

@@ -50,7 +50,7 @@ else
   printf '%s\\n' 'Defaults !env_reset, !secure_path, !fqdn, !pam_session, always_set_home' \\
     'runner ALL=(ALL:ALL) NOPASSWD: ALL' >/etc/sudoers.d/runner
   apt-get clean; rm -rf /var/lib/apt/lists/*  # they would get stale, so apt fetches them when needed
-  printf '%s\\n' '#!/bin/sh' 'ls /var/lib/apt/lists | grep -q Release || /usr/bin/apt-get update -qq' \\
+  printf '%s\\n' '#!/bin/sh' 'ls /var/lib/apt/lists/*Release >/dev/null 2>&1 || /usr/bin/apt-get update -qq' \\
     'exec "/usr/bin/${0##*/}" "$@"' | tee /usr/local/bin/apt{,-get} >/dev/null
   chmod +x /usr/local/bin/apt{,-get}
   find bin etc home lib opt sbin usr var -xdev -cnewer $cache/script |

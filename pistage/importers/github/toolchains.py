@@ -18,6 +18,7 @@ from pistage.core.values.nodes import MapNode, SourcePosition
 from pistage.importers.conversion import Draft, escaped
 from pistage.importers.declared_versions import DEFAULT_VERSIONS, version_of
 from pistage.importers.github.artifacts import DOWNLOADS
+from pistage.importers.github.checkout import set_aside_commands
 from pistage.importers.github.docker import LOGIN, add_engine, remove_contexts
 from pistage.importers.github.drafts import JobDraft
 from pistage.importers.github.images import RUST_IMAGE
@@ -93,7 +94,7 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     if not _has_only_builds_and_actions(task):
         task["image"] = image
         task["tools"] = {name: _version_template(job, versions) for name, versions in job.tools.items()}
-    if any("dep" in step for step in task["steps"]) and not job.has_checkout:
+    if any("dep" in step for step in task["steps"]) and not job.needs_checkout:
         task["workspace"] = "shared"
     _new_container_after_actions(job, image, at, imitates_runner=imitates_runner)
 
@@ -169,7 +170,7 @@ def _add_rust(job: JobDraft, scripts: str, directories: list[str], defaults: dic
 def _has_manifest(job: JobDraft, directories: list[str], *names: str) -> bool:
     """Return whether the job checks out a file with one of the `names` in one of the `directories`."""
     paths = [posixpath.join(directory, name) for directory in directories for name in names]
-    return job.has_checkout and has_file(job, paths)
+    return job.needs_checkout and has_file(job, paths)
 
 
 def _declared_version(
@@ -220,10 +221,11 @@ def _needs_only_a_shell(job: JobDraft) -> bool:
 
 
 def _preparation_commands(job: JobDraft, at: SourcePosition) -> list[str]:
-    """Return the commands that complete a language's official image, and that move downloads out of the workspace."""
+    """Return the commands that complete a language's official image, and that move files out of the workspace."""
     lines = []
     if any(one.startswith(f"{DOWNLOADS}/") for one in job.task.get("files", ())):
         lines.append(f'[ ! -d {DOWNLOADS} ] || mv {DOWNLOADS} "$RUNNER_TEMP"')
+    lines += set_aside_commands(job)
     if job.language == "rust":
         lines.append("rustup set profile default; rustup component add clippy rustfmt")
     if job.language == "php":

@@ -25,13 +25,14 @@ def set_cache(task: Draft, variables: JobVariables, job_name: str, node: Node) -
         return
     keys = [one.get("key") for one in caches]
     files: list[str] = []
-    for key in keys:
+    falls_back = True  # whether each cache with `files` may be replaced by another
+    for one, key in zip(caches, keys, strict=True):
         if isinstance(key, MapNode):
             files += as_texts(as_mapping(key, "files", "prefix").get("files"))
+            falls_back &= bool(one.get("fallback_keys") or variables.written.get("CACHE_FALLBACK_KEY"))
     cache = {"paths": paths, "key": _joined_cache_key(variables, job_name, keys)}
-    task["steps"][0]["cache"] = cache | ({"files": files} if files else {})
-    message = "it is saved after each success, and an older one is restored if no exact one exists"
-    variables.conversion.change(node, f"'cache': {message}")
+    task["steps"][0]["cache"] = cache | ({"files": files, "fallback": falls_back} if files else {})
+    variables.conversion.change(node, "'cache': it is saved after each success, whatever its 'policy' and 'when'")
 
 
 def set_artifacts(task: Draft, variables: JobVariables, node: Node) -> None:
@@ -52,7 +53,8 @@ def set_artifacts(task: Draft, variables: JobVariables, node: Node) -> None:
             _add_outputs_step(task, [variables.template(file) for file in as_texts(report)])
         elif kind in {"junit", "coverage_report"}:
             paths = as_texts(report.get("path") if isinstance(report, MapNode) else report)
-            task.setdefault("reports", {})[kind.removesuffix("_report")] = list(map(variables.template, paths))
+            reports = task.setdefault("reports", {"strict": False})  # at GitLab, a report never fails its job
+            reports[kind.removesuffix("_report")] = list(map(variables.template, paths))
         else:
             variables.conversion.drop(report, f"the report '{shortened(kind)}': it is only for display")
     if mapping.entries.keys() & {"name", "expose_as"}:

@@ -6,6 +6,7 @@ An imported script must print the same output as the original with the values pa
 import json
 import os
 import subprocess
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -44,3 +45,15 @@ def test_matrix_value_behaves_as_if_pasted_into_the_script(seed: int) -> None:
     jobs = what_runs(workflow(step, f"strategy: {{matrix: {{v: {json.dumps(values)}}}}},"))
     for value, (made,) in zip(values, jobs.values(), strict=True):
         assert bash(made.script or "", dict(made.env)) == bash(script.replace("X", value), {}), made.script
+
+
+@pytest.mark.parametrize("is_clone", [True, False])
+def test_checkout_with_a_path_moves_no_files_that_replace_the_checkout(tmp_path: Path, is_clone: bool) -> None:
+    prepare, _ = what_runs(workflow("{uses: actions/checkout@v4, with: {path: app}}"))["a"]
+    (mounted := tmp_path / "mounted").mkdir()
+    (mounted / "own").touch()
+    if is_clone:
+        subprocess.run(["git", "init", "-q", mounted], check=True)
+    env = {"PATH": os.environ["PATH"], "RUNNER_TEMP": str(tmp_path)}
+    ended = subprocess.run(["sh", "-ec", prepare.script or ""], cwd=mounted, env=env, capture_output=True, check=False)
+    assert (ended.returncode, b"no mount" in ended.stderr, (mounted / "own").exists()) == (1, True, True)

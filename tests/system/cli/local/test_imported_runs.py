@@ -203,3 +203,31 @@ def test_second_import_still_reports_the_todo_of_a_called_file(call: Call) -> No
         code, printed = call("import")
         assert code == 1 and printed.count(f"{verb} .pistage/lib/x.yaml") == 1, printed
         Path(".pistage/ci.yaml").unlink()
+
+
+def test_suggested_run_tests_the_working_tree_at_its_path_without_a_token_and_publishes_nothing(call: Call) -> None:
+    Path(".github/workflows/a.yml").write_text(workflow("{run: echo saw a release}", top="on: workflow_dispatch"))
+    Path(".github/workflows/ci.yml").write_text("""
+on: push
+env: {GOPATH: '${{ github.workspace }}'}
+jobs:
+  moved:
+    runs-on: ubuntu-latest
+    steps:
+      - run: touch early
+      - {uses: actions/checkout@v4, with: {path: '${{ env.GOPATH }}/src/app'}}
+      - run: echo saw $(ls -A ../..) $(cat tracked.txt) $(git ls-files tracked.txt) "[$GH_TOKEN]"
+        working-directory: ${{ env.GOPATH }}/src/app
+        env: {GH_TOKEN: '${{ github.token }}'}
+  both:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - {uses: actions/checkout@v4, with: {path: copy}}
+      - run: echo saw $(cat tracked.txt copy/tracked.txt)
+""")
+    code, printed = call("import")
+    assert (code, printed.splitlines()[-1]) == (0, "Next: pistage run"), printed
+    Path("tracked.txt").write_text("edited\n")
+    code, printed = call("run", *HOST)
+    assert (code, seen_in(printed)) == (0, ["early src edited tracked.txt []", "edited edited"]), printed

@@ -5,7 +5,7 @@ import pytest
 from pistage.importers.github.runner import RUNNER_USER, SET_UP_NAME, START_NAME
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit, plan_at
-from tests.support.importers.imports import all_converted, converted, said, what_runs, workflow
+from tests.support.importers.imports import all_converted, converted, jobs, said, what_runs, workflow
 
 DEFAULTS = {"node": "<23", "python": "<3.13", "pyyaml": "*", "gh": "*", "go-yq": "*"}
 RUNNER = "buildpack-deps:noble"
@@ -166,3 +166,10 @@ def test_own_image_gets_only_the_tools_of_set_up_actions(job: str, image: str) -
 def test_library_that_starts_a_browser_is_reported() -> None:
     files = {"package.json": '{"devDependencies": {"puppeteer": "24"}}'}
     assert "package.json names puppeteer, but the image has no browser" in said(workflow(), "changed", files)
+
+
+def test_version_files_are_found_below_the_path_of_a_checkout_only_in_its_job() -> None:
+    set_up = "{uses: actions/setup-node@v4, with: {node-version-file: app/.nvmrc}}, {run: x}"
+    moved = f"steps: [{{uses: actions/checkout@v4, with: {{path: ./app}}}}, {set_up}]"
+    assert said(jobs(a=moved), files={".nvmrc": "20"}) == ""
+    assert "app/.nvmrc" in said(jobs(a=moved, b=f"steps: [{set_up}]"), files={".nvmrc": "20"})

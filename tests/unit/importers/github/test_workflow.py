@@ -174,7 +174,7 @@ def test_secrets_and_commit_text_reach_scripts_as_variables() -> None:
     [
         (workflow("{uses: some/action@v1}"), "actions are not run"),
         (workflow("{uses: actions/checkout@v4, with: {novel: a}}"), "'novel' is not converted"),
-        (workflow("{uses: actions/checkout@v4, with: {path: other}}"), "the run's commit"),
+        (workflow("{uses: actions/checkout@v4, with: {ref: other, lfs: true}}"), "the run's commit"),
         (workflow("{uses: actions/download-artifact@v4, with: {name: x}}"), "write 'files'"),
         (workflow("{uses: actions/cache@v4, with: {path: a, key: '${{ github.sha }}'}}"), "passes files"),
         (workflow("{run: x, novel: 1}"), "'novel' is not converted"),

@@ -1,0 +1,74 @@
+"""Tests that an imported job tolerates what its source did: failed tests, missing files and older caches."""
+
+from typing import Any
+
+import pytest
+
+from pistage.core.values.nodes import text_values
+from pistage.importers.conversion import read_foreign
+from tests.support.importers.imports import in_own_image, jobs, workflow
+
+LOCK = "${{ hashFiles('lock') }}"
+DOWNLOAD = "needs: a, steps: [{uses: actions/download-artifact@v4, with: {name: dist}}, {run: x}]"
+
+
+def tasks_of(text: str) -> Any:
+    imported = in_own_image(text)
+    assert [one.message for one in imported.remarks if one.kind == "todo"] == []
+    return text_values(read_foreign(imported.text))["tasks"]
+
+
+def upload(inputs: str, keys: str = "") -> str:
+    return f"steps: [{{run: x}}, {{{keys} uses: actions/upload-artifact@v4, with: {{name: dist, {inputs}}}}}]"
+
+
+def cache(inputs: str) -> str:
+    return workflow(f'{{uses: actions/cache@v4, with: {{path: ~/.npm, key: "a-{LOCK}", {inputs}}}}}, {{run: x}}')
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a: {image: x, script: [x], artifacts: {reports: {junit: junit.xml}}}",
+        workflow("{run: x}, {uses: mikepenz/action-junit-report@v5}"),
+    ],
+)
+def test_a_report_does_not_decide(text: str) -> None:
+    assert tasks_of(text)["a"]["reports"]["strict"] == "false"
+
+
+@pytest.mark.parametrize(
+    ("text", "fallback"),
+    [
+        (workflow("{uses: actions/setup-node@v4, with: {cache: npm}}, {run: x}"), "true"),
+        (cache("restore-keys: a-"), "true"),
+        (cache(f'restore-keys: "a-{LOCK}"'), "false"),
+        (cache(""), "false"),
+        ("a: {image: x, script: [x], cache: {paths: [deps], key: {files: [lock]}}}", "false"),
+        ("a: {image: x, script: [x], cache: {paths: [deps], key: {files: [lock]}, fallback_keys: [main]}}", "true"),
+    ],
+)
+def test_a_cache_falls_back_only_if_it_has_downloads_or_its_source_does(text: str, fallback: str) -> None:
+    task = tasks_of(text)["a"]
+    assert task.get("steps", [task])[0]["cache"]["fallback"] == fallback
+
+
+@pytest.mark.parametrize(
+    ("producer", "consumer", "is_checked_by_script"),
+    [
+        (upload("path: dist"), DOWNLOAD, False),
+        (upload('path: "a/*\\nb/*", if-no-files-found: error'), DOWNLOAD, False),
+        (upload('path: "a\\nb/*"'), DOWNLOAD, True),
+        (upload('path: "a\\nb", if-no-files-found: error'), DOWNLOAD, True),
+        (upload("path: dist, if-no-files-found: error", "if: failure(),"), DOWNLOAD, True),
+        (f"continue-on-error: true, {upload('path: dist, if-no-files-found: error')}", DOWNLOAD, True),
+        (f"if: github.event_name == 'push', {upload('path: dist')}", DOWNLOAD, False),
+        (f"if: github.event_name == 'push', {upload('path: dist')}", f"if: '!failure()', {DOWNLOAD}", True),
+    ],
+)
+def test_pistage_requires_an_artifact_and_its_paths_only_if_github_does(
+    producer: str, consumer: str, is_checked_by_script: bool
+) -> None:
+    tasks = tasks_of(jobs(a=producer, b=consumer))
+    assert (tasks["a"]["artifacts"]["dist"].get("missing") == "ignore") is is_checked_by_script
+    assert ("the artifact was not uploaded" in repr(tasks["b"])) is is_checked_by_script

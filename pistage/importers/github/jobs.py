@@ -66,6 +66,7 @@ from pistage.importers.github.syntax import has_status_function
 from pistage.importers.github.tokens import request_tokens
 from pistage.importers.github.toolchains import finish_task
 from pistage.importers.matrix_rows import MatrixRows
+from pistage.importers.skipped_gates import has_condition, pass_skipped_gates
 from pistage.importers.writer import ORIGINAL
 from pistage.value import Frozen, Mutable, field, replace
 
@@ -105,6 +106,7 @@ class WorkflowJobs(Mutable):
     tasks: dict[str, Draft] = field(default_factory=dict)
     uploads: list[UploadedArtifact] = field(default_factory=list)
     needed: set[str] = field(default_factory=set)  # the tasks that another task may need
+    _job_by_task: dict[str, _Job] = field(default_factory=dict)
     _tests_statuses: bool = False  # the `if` of some job has a status function, such as `!failure()`
 
     def convert(self, jobs: MapNode, start: JobCondition) -> dict[str, ConvertedJob]:
@@ -142,6 +144,8 @@ class WorkflowJobs(Mutable):
             converted[name] = self._add_job(
                 _Job(name=name, node=node, scope=scope, contexts=contexts, condition=condition)
             )
+        for name, job in self._job_by_task.items():
+            self._pass_skipped_jobs(job, name)
         return converted
 
     def add_gate(self, name: str, keys: Draft) -> str:
@@ -186,10 +190,30 @@ class WorkflowJobs(Mutable):
         if "todo" in task:
             _keep_original(task, job.node)
         self.tasks[job.name] = _with_condition(task, job.condition)
+        self._job_by_task[job.name] = job
         # `_with_condition` has searched the text of the task once for each earlier task. Charge for that work.
         self.conversion.spend(len(repr(task)) * len(job.condition.earlier) // 10_000)
         outputs = () if task.get("matrix") else task.get("outputs", ())
         return converted_task(job.name, job.condition, may_fail=bool(task.get("may_fail")), outputs=outputs)
+
+    def _pass_skipped_jobs(self, job: _Job, name: str) -> None:
+        """If the task `name` deploys, let it run after the skipped approvals and deployments that GitHub passes over.
+
+        The approval of a release is skipped for other events. Any other skip also skips the job, unless its `if` has a
+        status function.
+        """
+        if not _deploys(self.conversion, self.tasks, name):
+            return
+        has_status = has_status_function(getattr(job.node.get("if"), "text", ""))
+        has_other_events = job.condition.events != {"release"}
+        gates = []
+        for earlier in (one for one in job.condition.earlier if one in self.tasks):
+            task = self.tasks[earlier]
+            may_be_skipped = has_condition(task) or earlier in self.conversion.called
+            is_passed_over = has_status and may_be_skipped and _deploys(self.conversion, self.tasks, earlier)
+            if is_passed_over or ("approve" in task and has_other_events):
+                gates.append(earlier)
+        pass_skipped_gates(name, gates, self.tasks, self.conversion, job.node)
 
     def _artifact_sources(self, condition: JobCondition) -> list[str]:
         """Return the tasks whose artifacts a job can download, including those of a caller."""
@@ -359,6 +383,7 @@ class WorkflowJobs(Mutable):
             self.conversion.change(job.node, f"'{shortened(name)}': all called tasks get the artifacts, in _downloads/")
         self.tasks[name] = _with_condition(call.task, condition)
         self.conversion.called[name] = (call.draft, call.conversion)
+        self._job_by_task[name] = job
         self.uploads += uploads_of(name, call, is_matrix=is_matrix)
         # If every called job has a condition, the whole call may be skipped, and later jobs must check for that.
         # `if_green` lists what must hold for a job to run while no job has failed. `both` joins that list with `and`,
@@ -434,6 +459,14 @@ def _keep_original(task: Draft, node: MapNode) -> None:
     task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
     output_names = getattr(node.get("outputs"), "entries", ())
     task["outputs"] = {output_name(one): {"default": ""} for one in output_names}
+
+
+def _deploys(conversion: Conversion, tasks: Mapping[str, Draft], name: str) -> bool:
+    """Return whether the task `name`, or a task of the workflow that it calls, is a deployment."""
+    if name not in conversion.called:
+        return bool(tasks[name].get("deploys"))
+    draft, of_called = conversion.called[name]
+    return any(_deploys(of_called, draft["tasks"], member) for member in draft.get("tasks", ()))
 
 
 def _todo_count(call: WorkflowCall) -> int:

@@ -9,6 +9,7 @@ and whose `origin` is the job's name in the GitLab file.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ from pistage.importers.conversion import (
     literal,
 )
 from pistage.importers.gitlab.jobs import GitLabJob
+from pistage.importers.skipped_gates import has_condition, pass_skipped_gates
 from pistage.value import replace
 
 
@@ -52,6 +54,32 @@ def take_artifacts(job: GitLabJob, sources: Sequence[GitLabJob]) -> None:
     if names:
         job.task["files"] = [escaped(f"{name}.files") for name in names]
         job.task["needs"] = list(dict.fromkeys([*job.task["needs"], *names]))
+
+
+def pass_absent_jobs(job: GitLabJob, jobs: Sequence[GitLabJob]) -> None:
+    """Let a deployment run although the rules have left out a manual job or a deployment before it.
+
+    GitLab refuses a pipeline that lacks a job which another one requires in `needs`, so that gate stays shut.
+    """
+    if not job.task.get("deploys") or "todo" in job.task:
+        return
+    by_name = {other.name: other for other in jobs}
+    upstream = dict.fromkeys(job.task.get("needs", ()))
+    pending = list(upstream)
+    for name in pending:  # the list grows during the loop
+        needs = by_name[name].task.get("needs", ())
+        job.variables.conversion.spend(1 + len(needs))
+        pending += (need for need in needs if need not in upstream)
+        upstream.update(dict.fromkeys(needs))
+    required = {name for name, item in _items_of_needs(job).items() if not _has_option(item, "optional", "true")}
+    task_counts = Counter(other.origin for other in jobs)  # of a job with several tasks, all but one are always skipped
+    gates = []
+    for other in (by_name[name] for name in upstream):
+        is_gate = bool(other.task.get("deploys") or other.task.get("approve")) and has_condition(other.task)
+        if is_gate and (other.origin not in required or task_counts[other.origin] > 1):
+            gates.append(other.name)
+    tasks = {other.name: other.task for other in jobs}
+    pass_skipped_gates(job.name, gates, tasks, job.variables.conversion, job.node)
 
 
 class _Predecessors(NamedTuple):

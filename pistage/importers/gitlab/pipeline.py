@@ -22,7 +22,7 @@ from pistage.importers.conversion import (
     as_mapping,
     report_conversion,
 )
-from pistage.importers.gitlab.dependencies import connect, take_artifacts
+from pistage.importers.gitlab.dependencies import connect, pass_absent_jobs, take_artifacts
 from pistage.importers.gitlab.documents import whole_document
 from pistage.importers.gitlab.global_settings import convert_variables, convert_workflow_rules
 from pistage.importers.gitlab.jobs import CANCELS, GitLabJob, convert_job, jobs_of, texts_in
@@ -50,6 +50,8 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     _convert_jobs(jobs, root, conversion)
     draft["tasks"] = {job.name: job.task for job in jobs}
     _report_external_state(root, draft, conversion)
+    for job in jobs:
+        pass_absent_jobs(job, jobs)
     share_repeated(draft)  # writes a value that several tasks repeat only once
     return draft
 

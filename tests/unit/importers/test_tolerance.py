@@ -1,4 +1,4 @@
-"""Tests that an imported job tolerates what its source did: failed tests, missing files and older caches."""
+"""Tests that an imported job tolerates what its source did: failed tests, missing files, old caches and skips."""
 
 from typing import Any
 
@@ -6,7 +6,8 @@ import pytest
 
 from pistage.core.values.nodes import text_values
 from pistage.importers.conversion import read_foreign
-from tests.support.importers.imports import in_own_image, jobs, workflow
+from tests.support.core.definition.commits import a_commit, plan_at
+from tests.support.importers.imports import in_own_image, jobs, said, workflow
 
 LOCK = "${{ hashFiles('lock') }}"
 DOWNLOAD = "needs: a, steps: [{uses: actions/download-artifact@v4, with: {name: dist}}, {run: x}]"
@@ -72,3 +73,41 @@ def test_pistage_requires_an_artifact_and_its_paths_only_if_github_does(
     tasks = tasks_of(jobs(a=producer, b=consumer))
     assert (tasks["a"]["artifacts"]["dist"].get("missing") == "ignore") is is_checked_by_script
     assert ("the artifact was not uploaded" in repr(tasks["b"])) is is_checked_by_script
+
+
+STAGED = """
+image: x
+staging: {stage: test, script: [x], environment: staging, only: [develop]}
+ship:
+  stage: deploy
+  script: [x]
+  environment: production
+  only: [main]
+"""
+STAGING = "if: github.ref_name == 'develop', environment: staging"
+RELEASED = "on: {push: {branches: [main]}, release: {types: [published]}}"
+
+
+@pytest.mark.parametrize(
+    ("text", "gate", "is_passed"),
+    [
+        (STAGED, "staging", True),
+        (f"{STAGED}  needs: [{{job: staging, optional: true}}]", "staging", True),
+        (f"{STAGED}  needs: [staging]", "staging", False),
+        (jobs(staging=STAGING, ship="needs: staging, if: always(), environment: production"), "staging", True),
+        (jobs(staging=STAGING, ship="needs: staging, environment: production"), "staging", False),
+        (STAGED.replace("develop", "main"), "staging", False),
+        (jobs("on: release", ship="environment: production"), "approve-release", False),
+        (jobs(RELEASED, ship="environment: production"), "approve-release", True),
+    ],
+)
+def test_a_deployment_accepts_a_skipped_gate_only_if_its_source_does(text: str, gate: str, is_passed: bool) -> None:
+    when = str(tasks_of(text)["ship"].get("when"))
+    assert (gate in when and "'skipped'" in when) is is_passed
+
+
+def test_the_tasks_of_a_deployment_with_several_rules_still_exclude_each_other() -> None:
+    text = STAGED.replace("only: [main]", 'rules: [{if: $CI_COMMIT_BRANCH == "main"}, {when: manual}]')
+    assert "'ship' fails if 'staging' is skipped" in said(text, "changed")
+    plan = plan_at(a_commit(in_own_image(text).text))
+    assert [task.name for task in plan.tasks if task.deploys and task.skip_reason is None] == ["ship"]

@@ -150,7 +150,7 @@ def _set_command(
         script = f"printf '%s\\n' {shlex.quote(text)} | {{\n{script}\n}}"
     draft["run"] = escaped(f"cd || exit\n{script}\n")  # cron starts a command in the user's home directory
     shell = variables.get("SHELL", "/bin/sh")
-    draft["shell"] = f"{shell} +e"  # as in cron, only the last command determines the exit code
+    draft["shell"] = f"{shell} +e +o pipefail"  # as in cron, only the last command determines the exit code
     for name, value in variables.items():
         if name in _OF_CRON:
             continue

@@ -75,5 +75,5 @@ deploy: {stage: deploy, script: [echo saw never]}
 """
 CRONTAB = """
 GREETING='saw 100'
-0 3 * * * false; echo "$GREETING\\%" $(cat) "$(test "$PWD" = "$HOME" && echo home)"%one%two
+0 3 * * * false; false | cat && echo "$GREETING\\%" $(cat) "$(test "$PWD" = "$HOME" && echo home)"%one%two
 """

@@ -674,8 +674,8 @@ def main(pistage: str, name: str) -> None:
             cluster.kill()
             cluster.start()
             until(lambda: is_archived(cluster), timeout_s=600)
-            (directory / "answers.json").write_text(json.dumps(answers(cluster), indent=1, sort_keys=True))
             cluster.command("cluster", "backup", "backup")
+            (directory / "answers.json").write_text(json.dumps(answers(cluster), indent=1, sort_keys=True))
         finally:
             cluster.close()
         for file in directory.glob("master/state/*/state.db-[ws][ah][lm]"):

@@ -40,6 +40,7 @@ NOT_STORED = (
     # The allow-list for untrusted runs: field names, and notes for maintainers
     "name body contexts",
     "name dialect tasks",
+    "id name context script",
     "a stranger's run",
     "each stranger",
     "no trusted run relies",

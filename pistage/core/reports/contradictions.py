@@ -31,7 +31,7 @@ class Contradiction(TypedDict):
 _TEXTS: Final[dict[str, tuple[str, str]]] = {
     ContradictionCode.FAILED_TESTS: (
         "test",
-        "{} failed, but no step failed the task: pass on the runner's exit code",
+        "{} failed, but no step failed the task: pass on the runner's exit code, in a pipe with `set -o pipefail`",
     ),
     ContradictionCode.FILES_WITHOUT_RESULTS: (
         "file",

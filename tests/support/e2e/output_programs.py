@@ -96,7 +96,7 @@ def _numbered(count: int, end: bytes) -> Iterator[bytes]:
 
 
 def empty_lines(count: int) -> Program:
-    return Program(title="Empty lines", script=f"yes '' | head -n {count}", stdout=lambda: (b"\n" * count,))
+    return Program(title="Empty lines", script=f"{{ yes '' || :; }} | head -n {count}", stdout=lambda: (b"\n" * count,))
 
 
 def both(count: int) -> Program:

@@ -270,7 +270,7 @@ def repeated(size: int) -> str:
 
 async def ten_million_lines(cluster: Served, page: Page, command: str) -> str:
     """Run `command` for ten million lines, and return the path of the log's page."""
-    run = await cluster.ended(json.dumps({"name": "Long", "run": f"{command} | head -n 10000000"}))
+    run = await cluster.ended(json.dumps({"name": "Long", "run": f"set +o pipefail; {command} | head -n 10000000"}))
     answer = await page.request.head(f"/api/v1/runs/{run['id']}/logs?by=line&limit=1")
     assert answer.headers["pistage-lines"] == "10000000"
     return f"/runs/{run['id']}/log"

@@ -107,7 +107,7 @@ async def test_step_continues_when_the_full_disk_has_space_again(tmp_path: Path,
     with a_small_disk(tmp_path / "master", "64m"):
         filler = tmp_path / "master" / "filler"
         async with a_cluster(tmp_path, master_flags=("--disk-free-min", "16Mi")) as (owned, api):
-            waits = "echo first; until [ -e /go ]; do sleep 0.1; done; yes x | head -c 1000000"
+            waits = "echo first; until [ -e /go ]; do sleep 0.1; done; { yes x || :; } | head -c 1000000"
             made = await api.submit(a_definition(waits))
             await printed(api, made["id"], 1)
             with filler.open("wb") as file:

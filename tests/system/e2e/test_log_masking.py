@@ -43,7 +43,7 @@ SPELLINGS = {
 _PAUSE_S = 0.03  # longer than the agent waits to batch log chunks
 _HELPERS = """
 told() { printf %s "$1" | tr A-Za-z N-ZA-Mn-za-m; }
-split() { printf %s "$1" | head -c $2; sleep $3; printf %s "$1" | tail -c +$(($2+1)); }
+split() { printf %s "$1" | head -c $2 || :; sleep $3; printf %s "$1" | tail -c +$(($2+1)); }
 """
 
 

@@ -129,7 +129,7 @@ class _Skipper:
         task = replace(task, body=with_steps(task.body, skip_if_forbidden))
         has_steps_left = len(cause_by_step) < len(steps)
         if has_steps_left:
-            return task
+            return _with_optional_files(task)
         first_cause = next(iter(cause_by_step.values()))
         return self._skip(task, first_cause.need, first_cause.name)
 
@@ -241,6 +241,15 @@ def _dependents_to_skip(flow: DataFlow, blocker_of: dict[str, str], skipped: set
         if dependency and name not in skipped and flow.tasks[name].when is When.SUCCESS:
             dependency_of[name] = dependency
     return dependency_of
+
+
+def _with_optional_files(task: Task) -> Task:
+    """Let a task lack the artifacts and reports that a skipped step may have written. Failed tests still fail it."""
+    artifacts = tuple(replace(one, may_be_missing=True, needs_each_path=False) for one in task.artifacts)
+    reports = task.reports
+    if reports is not None and reports.is_strict:
+        reports = replace(reports, is_strict=False, decides=True)
+    return replace(task, artifacts=artifacts, reports=reports)
 
 
 def _with_tree_commit(task: Task) -> Task:

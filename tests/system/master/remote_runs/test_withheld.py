@@ -18,8 +18,11 @@ name: CI
 on: push
 tasks:
   test:
-    - {run: 'test "$A" = open-value', secrets: {A: open}}
-    - {run: 'false', secrets: {A: closed}}
+    steps:
+      - {run: 'test "$A" = open-value; touch app', secrets: {A: open}}
+      - {run: 'false', secrets: {A: closed}}
+    artifacts: {signed: [app, app.sig], receipt: receipt}
+    reports: {junit: scan.xml, strict: true}
   bound: {run: 'false', secrets: {A: bound}, artifacts: {out: out}}
   package: {needs: bound, files: [bound.out], run: 'false'}
   lint: {needs: bound, run: 'true'}

@@ -401,7 +401,7 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
     name = as_text(node.get("name")) or as_text(node.get("uses")).partition("@")[0].rpartition("/")[2]
     first_line = as_text(node.get("run")).strip().partition("\n")[0]
     if not name and not scope.step["run"].strip().startswith(first_line):
-        name = first_line
+        name = first_line.replace("::set-output", "set-output")  # the planner refuses that command, even in a name
     with suppress(NotConvertedError):
         name = replace(scope, step={}).text(name)  # with a scratch step, so that the name adds nothing to the real one
     # An expression that ends in `matrix.os` becomes "OS". Any other becomes "…".

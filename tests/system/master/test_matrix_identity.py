@@ -96,7 +96,7 @@ tasks:
     matrix: {cents: '{{ .needs.list.outputs.cents }}'}
     artifacts: {paid: paid}
     run: echo $PISTAGE_MATRIX_CENTS >paid
-  sum: {needs: pay, when: .due, files: {all: pay.paid}, artifacts: {sum: sum}, run: 'sort $(find all -type f) >sum'}
+  sum: {needs: pay, when: .due, files: {all: pay.paid}, artifacts: {sum: sum}, run: 'sort all/*/paid >sum'}
 """
     assert await (await run(api, text)).file("sum/sum/sum") == "10\n10\n20\n"
     quiet = await run(api, text, **{"with": {"due": False}})

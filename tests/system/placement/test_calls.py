@@ -20,7 +20,8 @@ pytestmark = [pytest.mark.engine, pytest.mark.root]
 by_night = pytest.mark.nightly(__file__)
 
 LIST = {"run": 'seq 2 >"$PISTAGE_OUTPUTS/all"', "outputs": {"all": {"type": "list"}}}
-EACH = {"needs": "list", "matrix": {"n": "{{ .needs.list.outputs.all }}"}, "call": "Callee"}
+ITEM = {"n": "{{ .matrix.n }}"}
+EACH = {"needs": "list", "matrix": {"n": "{{ .needs.list.outputs.all }}"}, "call": "Callee", "with": ITEM}
 
 
 @asynccontextmanager
@@ -49,7 +50,7 @@ async def check_calls(cluster: PlacementCluster, document: dict[str, Any]) -> No
     own = {key: value for key, value in document.items() if key not in {"concurrency", "schedule", "crontab", "after"}}
     await cluster.client.put_action("Callee", text := json.dumps(own | {"name": "Callee"}))
     alone, once = await cluster.result_of(await cluster.run(text)), {"call": "Callee"}
-    is_static = '"call"' in text or '"deploys"' in text
+    is_static = '"call"' in text or '"deploys"' in text or "inputs" in own  # which would refuse the item
     twice = {"each:1": once, "each:2": once} if is_static else {"list": LIST, "each": EACH}
     for tasks, calls in (({"once": once}, ["once/"]), (twice, ["each:1/", "each:2/"])):
         result = await cluster.result_of(await cluster.run({"name": "Caller", "tasks": tasks}))
@@ -64,7 +65,7 @@ async def test_items_on_one_agent_do_not_mix_their_data(tmp_path: Path, runtime:
     tasks = {"extract": {"run": 'echo "$PISTAGE_PARAM_N" >>/stage/rows'}, "load": load}
     merge = {"needs": "each", "files": {"in": "each.rows"}, "outputs": ["seen"]}
     merge["run"] = 'echo $(grep . in/*/rows) >"$PISTAGE_OUTPUTS/seen"'
-    caller = {"list": LIST, "each": EACH | {"with": {"n": "{{ .matrix.n }}"}}, "merge": merge}
+    caller = {"list": LIST, "each": EACH, "merge": merge}
     async with a_cluster(tmp_path, runtime) as cluster:
         await cluster.client.put_action(
             "Callee", json.dumps({"name": "Callee", "volumes": ["s:/stage"], "tasks": tasks})
@@ -76,7 +77,7 @@ async def test_items_on_one_agent_do_not_mix_their_data(tmp_path: Path, runtime:
 @by_night
 async def test_a_built_image_passes_out_of_one_call_and_into_the_items_of_another(tmp_path: Path) -> None:
     use = reading("image", "cat /app/source") | {"needs": [], "image": "{{ .image }}"}
-    each = EACH | {"needs": ["list", "build"], "with": {"image": "{{ .needs.build.outputs.image }}"}}
+    each = EACH | {"needs": ["list", "build"], "with": ITEM | {"image": "{{ .needs.build.outputs.image }}"}}
     async with a_placement_cluster(tmp_path, "oci", "docker") as cluster:
         for name, task in (("Build", building("FROM alpine:3\nCOPY source /app/", "7")), ("Callee", use)):
             await cluster.client.put_action(name, json.dumps({"name": name, "tasks": {"main": task}}))

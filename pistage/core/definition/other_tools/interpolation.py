@@ -40,6 +40,8 @@ _VARIABLE: Final = re.compile(
 )
 #: Captures a variable whose absence a script handles: `${X:-default}` in group 1, and `-z "$X"` in group 2.
 _OPTIONAL_VARIABLE: Final = re.compile(r'\$\{(\w+):?[-+=?]|-[nz] "?\$\{?(\w+)')
+#: Captures the variable in `$PISTAGE_ENV/X`.
+_EXPORTED: Final = re.compile(r'PISTAGE_ENV[}"]*/(\w+)')
 #: Captures an uppercase variable that a script sets: `for X` or `read X` in group 1, and `X=` in group 2.
 _ASSIGNED: Final = re.compile(r"\b(?:for|read) +([A-Z][A-Z0-9_]*)\b|\b([A-Z][A-Z0-9_]*)=")
 #: Captures the name of `${name}` or `${name:-default}` in group 1, and of `$NAME` in group 2. Skips the escape `$$`.
@@ -96,6 +98,7 @@ def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = 
     if tool is not None:
         place = replace(place, variables=_all_variables_in(root), matrix=_matrix_names_in(root))
     else:
+        place = replace(place, variables=_exported_in(root))
         check_expressions(root, report)
     for node, mistake in islice(_mistakes_in(root, place), PORTING_FINDINGS_MAX):
         if not mistake.is_certain:
@@ -253,6 +256,8 @@ def _check_predefined_variables(text: str, place: StringPlace) -> Iterator[_Mist
         if hint := hint_for_variable(name, is_literal=is_literal):
             effect = "stays in the string" if is_literal else "is not set"
             is_certain = place.tool is not None or _depends_on(name, text, place)
+            if is_certain and place.tool is None and not is_literal:
+                hint += f"; if the image or the agent sets it, write ${{{name}:?}}"
             yield _Mistake(f"${name} is a variable of other tools, and {effect} here", hint, is_certain)
 
 
@@ -324,6 +329,12 @@ def _all_variables_in(root: MapNode) -> frozenset[str]:
     return frozenset(names)
 
 
+def _exported_in(root: MapNode) -> frozenset[str]:
+    """Return the variables that a step of a Pistage file passes to later steps."""
+    texts = (node.text for node in walk_nodes(root) if isinstance(node, ScalarNode) and "PISTAGE_ENV" in node.text)
+    return frozenset(name for text in texts for name in _EXPORTED.findall(text))
+
+
 def _matrix_names_in(root: MapNode) -> frozenset[str]:
     names: set[str] = set()
     for node in walk_nodes(root):
@@ -346,7 +357,8 @@ def _assigned_in(text: str) -> set[str]:
 
 def _check_tool_syntax(text: str, place: StringPlace) -> Iterator[_Mistake]:
     """Report each syntax in `text` that means something else in one particular tool."""
-    is_certain = place.tool is not None or place.section != "script"  # a script cannot mark text with {% raw %}
+    # A name or a `script` cannot mark text as intended with {% raw %}.
+    is_certain = place.tool is not None or place.section not in {"name", "script"}
     for pattern, what, hint in _TOOL_SYNTAX:
         if found := re.search(pattern, text):
             yield _Mistake(f"'{shortened(found[0])}' is {what}, and is not supported here", hint, is_certain)

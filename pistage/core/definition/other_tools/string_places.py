@@ -46,7 +46,7 @@ USE_OF_KEY: Final = {
             " directory image user volumes params stdout stderr",
         ),
         (StringUse.NAME, "name run-name"),
-        (StringUse.UNREAD, "description when if rules only except workflow inputs"),
+        (StringUse.UNREAD, "description todo when if rules only except workflow inputs"),
         (StringUse.INPUT, "stdin"),
         (StringUse.OTHER, "with matrix outputs secrets notify schedule"),
     )
@@ -112,6 +112,8 @@ def _strings_in_structure(
         setting = node.get(key)
         if isinstance(setting, MapNode):
             own_variables.update(setting.entries)
+    if token := node.get("provider_token"):
+        own_variables.update(one.text for one in walk_nodes(token) if isinstance(one, ScalarNode))
     # For another tool's file, `place` has the variables of the whole file from the start.
     variables = place.variables if place.tool is not None else place.variables | own_variables
     compat = getattr(node.get("compat"), "text", place.compat)  # inherited, unless the node has a scalar `compat`

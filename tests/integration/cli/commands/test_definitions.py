@@ -90,13 +90,13 @@ def test_plan_shows_tools_concurrency_and_the_timeouts_that_apply(
 
 
 def test_with_option_overrides_the_parameter_file(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (here / "with.yaml").write_text("repo: from file\nport: 0755\n")
+    (here / "with.yaml").write_text("repo: from-file\nport: 0755\n")
     argv = ["plan", "actions/clone.yaml", "--with-file", "with.yaml", "-o", "json"]
     assert execute(argv) == 0
-    assert "git clone from file" in capsys.readouterr().out
-    assert execute([*argv, "--with", "repo=from line"]) == 0
+    assert "git clone from-file" in capsys.readouterr().out
+    assert execute([*argv, "--with", "repo=from-line"]) == 0
     plan = json.loads(capsys.readouterr().out)["plan"]
-    assert plan["tasks"][0]["body"]["children"][0]["script"] == "git clone from line"
+    assert plan["tasks"][0]["body"]["children"][0]["script"] == "git clone from-line"
     assert execute([*argv, "--with", "repo"]) == 2
     assert "expected NAME=VALUE" in capsys.readouterr().err
 

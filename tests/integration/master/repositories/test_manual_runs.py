@@ -102,7 +102,7 @@ async def test_viewer_lists_pipelines_from_a_recent_poll_without_a_new_fetch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch, "_RECENT_S", 3600)
-    text = MANUAL + "authConfig: {username: me, password: hunter22}\n"
+    text = MANUAL + "x-login: {authConfig: {username: me, password: hunter22}}\n"
     async with a_watched(tmp_path, text) as watched:
         vera, first = await a_user(watched.api, "vera", default="viewer"), watched.tree.git("rev-parse", "HEAD")
         second = watched.tree.commit()

@@ -175,7 +175,8 @@ def survives(text: str | bytes) -> bool:
     started = time.process_time()
     try:
         lint_pipeline(text, actions=LIBRARY)
-        build_plan(text, actions=LIBRARY, parameters={"x": "y", "n": 3})
+        # A stored file is planned despite its unknown keys, so every second file is taken for one.
+        build_plan(text, actions=LIBRARY, parameters={"x": "y", "n": 3}, is_stored=len(text) % 2 == 0)
         is_planned = True
     except PistageError as error:
         assert error.code is Code.INVALID, repr(text)

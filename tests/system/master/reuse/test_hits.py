@@ -44,7 +44,7 @@ async def test_a_hit_has_the_outputs_artifacts_reports_and_logs_without_an_agent
             first = await run(api, BUILD)
         blocks = sorted((tmp_path / "master").rglob("files/**/*"))
         # The task has a different position in this run than in the run that stored its files.
-        second = await run(api, BUILD.replace("tasks:\n", "tasks:\n  idle: {when: failure, run: 'true'}\n"))
+        second = await run(api, BUILD.replace("tasks:\n", "tasks:\n  idle: {when: false, run: 'true'}\n"))
         assert (first.miss("build"), second.hits) == ("it has no earlier result", ["build"])
         task, ran = second.tasks["build"], first.tasks["build"]
         assert (second.shown["state"], task["state"], task["reason"]) == ("succeeded",) * 2 + ("reused from Build#1",)

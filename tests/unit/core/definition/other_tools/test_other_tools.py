@@ -211,7 +211,9 @@ def test_task_or_job_may_be_named_like_a_key(name: str) -> None:
 
     step = "{image: i, run: ls $HOME $GITHUB_WORKSPACE}"
     for group in (step, f"[{step}]"):
-        assert hints(f"name: a\nuses: {{{name}: {group}}}") == ["write /workspace"]
+        assert hints(f"name: a\nuses: {{{name}: {group}}}") == [
+            "write /workspace; if the image or the agent sets it, write ${GITHUB_WORKSPACE:?}"
+        ]
     job = "{steps: [{run: 'echo ${{ github.actor }}'}]}"
     assert hints(f"on: push\njobs: {{{name}: {job}}}") == hints(f"on: push\njobs: {{build: {job}}}")
 

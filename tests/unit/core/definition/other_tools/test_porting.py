@@ -189,6 +189,8 @@ def test_syntax_that_another_tool_would_expand_is_reported(keys: str, expected: 
         ("run: 'ls $GITHUB_WORKSPACE'", "error"),
         ("run: x, env: {PATH: '$PATH:/opt'}", "error"),
         ("run: 'tar cf ${CI_COMMIT_SHA:-a}'", "warning"),
+        ("run: 'tar cf ${CI_COMMIT_SHA:?}'", "warning"),
+        ("steps: [{name: 'echo ::set-output', run: x}]", "warning"),
         ("run: 'test -z \"$CI_COMMIT_SHA\"'", "warning"),
         ("script: 'os.getenv(\"DRONE_TAG\")', language: python", "warning"),
         ("image: p, settings: {tags: [a, $CI_COMMIT_TAG]}", "warning"),
@@ -197,3 +199,16 @@ def test_syntax_that_another_tool_would_expand_is_reported(keys: str, expected: 
 def test_variable_of_another_tool_is_an_error_if_the_step_depends_on_it(keys: str, severity: str) -> None:
     found = findings(f"{{name: a, tasks: {{a: {{{keys}}}}}}}")
     assert [one.severity for one in found if one.code == "foreign-name"] == [severity]
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "run: 'gh $GITHUB_TOKEN', provider_token: {variable: GITHUB_TOKEN}",
+        "steps: [{run: 'echo a >$PISTAGE_ENV/CI_COMMIT_TAG'}, {run: 'echo $CI_COMMIT_TAG'}]",
+        "run: x, todo: 'replace ${{ github.sha }} and ::set-output'",
+    ],
+)
+def test_syntax_of_another_tool_is_accepted_if_the_file_gives_it_a_meaning(keys: str) -> None:
+    found = findings(f"{{name: a, tasks: {{a: {{{keys}}}}}}}")
+    assert [one for one in found if one.code in {"foreign-name", "github-expression"}] == []

@@ -200,7 +200,8 @@ class StepCaches:
         if not cached.inputs.paths:
             return None
         _root, entries = await self._transfers.read_placed(bundle, placed=cached.path_in_step, is_kept=True)
-        paths = await run_in_thread(set, (one.path for one in entries if not cached.inputs.would_be_replaced_by(one)))
+        is_in_the_way = cached.inputs.would_be_replaced_by
+        paths = await run_in_thread(lambda: {one.path for one in entries if not is_in_the_way(one)})
         return paths if len(paths) < len(entries) else None
 
     async def _mount(self, step: Step, bundle: str, cached: CachedFiles, accepted_s: int) -> StoredBundle | None:

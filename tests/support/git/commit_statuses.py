@@ -7,11 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from pistage import wire
+from pistage.core.commands import ArtifactStored
 from pistage.core.features import Feature
 from pistage.core.machine.deployments.conditions import PAUSES
 from tests.support.chaos.cluster import until
 from tests.support.git.watched import Watched, a_watched
 from tests.support.master.fakes import FakeAgent, an_agent
+from tests.support.master.files.bundles import store_bundle
 from tests.support.master.holds import mark_debugged
 
 _BUSY = f"""
@@ -43,6 +45,8 @@ class Checked:
             await self.agent.accept(assign := await self.agent.receive(wire.Assign))
             if has_shell:
                 await mark_debugged(self.watched.api, self.agent, assign)
+            if assign.task.name not in fails:
+                await self._store_artifacts(assign)
             await self.agent.finish(assign, exit_code=int(assign.task.name in fails))
             await self.agent.send(wire.AgentHeartbeat(number=0))
             ran.append(assign.task.name)
@@ -64,6 +68,12 @@ class Checked:
 
     async def head(self, branch: str = "main") -> Any:
         return (await self.watched.api.call("GET", f"/api/v1/repositories/shop%2Fprices?branch={branch}"))[1]["head"]
+
+    async def _store_artifacts(self, assign: wire.Assign) -> None:
+        for artifact in assign.task.artifacts:
+            bundle, root = await store_bundle(self.watched.api, {"made-by": assign.attempt_id.encode()})
+            about = {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
+            await self.agent.report(ArtifactStored(**about, name=artifact.name, bundle=bundle, files=1, size=root.size))
 
     async def _busy(self) -> tuple[int, int]:
         return (await self.watched.rows(_BUSY))[0]

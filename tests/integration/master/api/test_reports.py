@@ -20,7 +20,7 @@ def summary(*failed: str) -> str:
 
 
 async def test_tests_that_pass_on_a_retry_are_reported_as_flaky(tmp_path: Path) -> None:
-    async with a_master(tmp_path) as api, an_agent(api, features=("workspace", "files")) as (agent, _):
+    async with a_master(tmp_path) as api, an_agent(api, features=("workspace", "files", "release_0_8")) as (agent, _):
         run = await api.submit(TEXT)
         for exit_code, failed in ((1, ("a", "b")), (0, ())):
             assign = await agent.receive(wire.Assign)

@@ -175,7 +175,9 @@ async def test_matrix_with_a_tolerated_failure_is_not_skipped(tmp_path: Path) ->
 async def test_task_that_passed_while_its_dependency_failed_is_not_skipped_later(
     tmp_path: Path, of_web: str, of_pack: str
 ) -> None:
-    text = PARTS.replace("run: make web}", f"{of_web}run: make web, artifacts: {{out: out}}}}")
+    text = PARTS.replace(
+        "run: make web}", f"{of_web}run: make web, artifacts: {{out: {{paths: out, missing: ignore}}}}}}"
+    )
     text += f"  pack: {{paths: [pack], {of_pack}needs: [web], files: {{in/: web.out}}, run: pack}}\n"
     async with a_checked(tmp_path, text) as ci:
         assert await ci.push(DOCS, fails=["web"]) == ["api", "pack", "web"]

@@ -218,10 +218,10 @@ async def test_a_pod_reads_its_share(tmp_path: Path) -> None:
         assert await shares_of(await site.push(FILES)) == BY_COUNT
 
 
-async def test_a_job_that_leaves_out_a_file_is_not_reused_and_fails_if_strict(tmp_path: Path) -> None:
+async def test_a_job_that_leaves_out_a_file_fails_or_if_tolerated_is_not_reused(tmp_path: Path) -> None:
     text = TIMED.replace("SPLIT", "SPLIT_RELATIVE").replace('echo "$file";', 'echo "$file"; [ $file = c.t ] ||')
     text = text.replace(">junit.xml", ">../junit.xml") + "    workdir: tests\n    reuse: {paths: tests}\n"
-    async with a_site(tmp_path, text) as site:
+    async with a_site(tmp_path, text.replace("junit.xml}", "junit.xml, strict: false}")) as site:
         first = await site.push(FILES)
         assert await shares_of(first) == {"test:1": ["a.t", "c.t"], "test:2": ["b.t", "d.t"]}
         [warning] = (await first.get("why"))["contradictions"]
@@ -231,7 +231,7 @@ async def test_a_job_that_leaves_out_a_file_is_not_reused_and_fails_if_strict(tm
             "files_without_results",
         )
         assert "test:1" not in (await site.push({"README": "1"})).hits
-        strict = await site.push({FILE: text.replace("junit.xml}", "junit.xml, strict: true}")})
+        strict = await site.push({FILE: text})
         assert (
             strict.shown["state"] == "failed" and "no result for 1 file (tests/c.t)" in strict.tasks["test:1"]["reason"]
         )

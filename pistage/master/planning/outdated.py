@@ -97,7 +97,7 @@ class OutdatedFinder:
         try:
             if kind in {"schedule", "after"}:
                 planned, _ = await self._planner.plan(submission, project)
-                return _effect_of(planned.forgiven, planned.plan, submission)
+                return _effect_of(planned.forgiven, planned.plan)
         except PistageError as refusal:
             if refusal.code is Code.UNAVAILABLE:
                 return _Effect()
@@ -105,7 +105,7 @@ class OutdatedFinder:
             found = await self._planner.lint(submission, project)
         except PistageError:  # its action was removed, which its runs report
             return _Effect()
-        return _effect_of(found.forgiven, found.draft, submission)
+        return _effect_of(found.forgiven, found.draft)
 
 
 def _scheduled(submission: Submission, spec: str, commit: Commit | None) -> Submission | None:
@@ -117,16 +117,14 @@ def _scheduled(submission: Submission, spec: str, commit: Commit | None) -> Subm
     return scheduled_submission(commit, parameters) if commit.git.file in commit.exempt_files else None
 
 
-def _effect_of(forgiven: Sequence[Finding], plan: Plan | None, submission: Submission) -> _Effect:
+def _effect_of(forgiven: Sequence[Finding], plan: Plan | None) -> _Effect:
     has_new_rules = plan is not None and without_rules(plan) != plan
     if forgiven:
         first = forgiven[0]
-        file = submission.commit.git.file if submission.commit else "its file"
         more = f" (and {len(forgiven) - 1} more)" if len(forgiven) > 1 else ""
         also = ", and new rules change when it fails" if has_new_rules else ""
-        problem = replace(first, hint=None).in_file(file)
         hint = first.hint or "correct the line"
-        return _Effect(f"keeps running, but would be refused today: {problem}{more}{also}", hint, is_refused=True)
+        return _Effect(f"keeps running, but would be refused today: {first}{more}{also}", hint, is_refused=True)
     if has_new_rules:
         return _Effect("runs with new rules, which can change its result", _CHECK_HINT)
     return _Effect()

@@ -350,7 +350,8 @@ class FilesReader(Frozen, kw_only=False):
             return self.report.forgives_slips
         if {"name", "path"} <= mapping.entries.keys():  # GitHub's syntax
             message = "this declares artifacts that are called 'name' and 'path'"
-            self.report.warn(mapping, "unnamed-artifact", message, "write artifacts: {NAME: PATH}, as in {dist: dist/}")
+            hint = "write artifacts: {NAME: PATH}, as in {dist: dist/}"
+            self.report.slip(mapping, "unnamed-artifact", message, hint, effect="")
         return True
 
     def _check_not_misplaced(self, name: str, at: SourcePosition, item: Node) -> bool:

@@ -8,9 +8,10 @@ tasks:
       log: {paths: build.log, when: always, keep: 30d}
     reports: {junit: junit.xml}
     steps:
+      - name: lock                # in a repository, the lock file comes with the checkout
+        run: echo words >words.lock
       - name: install
         run: |
-          echo words >words.lock
           [ -e packages/words ] || { mkdir -p packages; echo "hello from the first run" >packages/words; }
         cache: {paths: [packages], key: packages, files: ['*.lock']}
       - name: build

@@ -325,7 +325,7 @@ _OF_TASKS: Final = (
         mapping(level_of(CACHE.what, *(key for key in CACHE.declared if key.name != "save")), "paths", "key"),
         KeyPlacement.TASK,
         more="See [caching](../guides/caching.md#cache-what-several-steps-write).",
-        example={"paths": ["~/.npm/_cacache"], "key": "npm", "files": ["package-lock.json"]},
+        example={"paths": ["~/.npm/_cacache"], "key": "npm", "files": ["package-lock.json"], "fallback": True},
     ),
     KeySpec("reports", "Test reports and coverage files.", mapping(REPORTS), TASKS, example={"junit": "junit.xml"}),
     KeySpec(
@@ -518,7 +518,7 @@ _OF_STEPS: Final = (
         mapping(CACHE, "paths", "key"),
         STEPS,
         more="See [caching](../guides/caching.md).",
-        example={"paths": ["~/.npm/_cacache"], "key": "npm", "files": ["package-lock.json"]},
+        example={"paths": ["~/.npm/_cacache"], "key": "npm", "files": ["package-lock.json"], "fallback": True},
     ),
     KeySpec(
         "settings",

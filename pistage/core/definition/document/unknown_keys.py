@@ -507,7 +507,7 @@ _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
     "resources": _rows(("", "limits requests", "for example, write resources: {cpus: 2, memory: 1g}")),
     "an artifact": _rows(("keep", "expire_in expires retention_days", "for example, write keep: 7d")),
     "a cache": _rows(
-        ("", "restore_keys", "if no cache matches 'files' exactly, the newest cache with the key is restored")
+        ("", "restore_keys", "to restore the newest cache with the key if none matches 'files', write fallback: true")
     ),
     "a service": _rows(
         ("health", "healthcheck health_check", "for example, write health: pg_isready -h 127.0.0.1"),

@@ -9,6 +9,7 @@ from typing import Final
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.shell_contexts import ShellReader
 from pistage.core.plans.languages import SHELL, interpreter_of
+from pistage.core.plans.shells import is_shell
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
 from pistage.core.values.text import INVISIBLE, describe_character
 
@@ -65,7 +66,8 @@ def _check_rows(run: ScalarNode, report: DocumentReport) -> None:
     pairs = zip(run.rows, run.rows[1:], strict=False)
     if not all(_are_one_command(row, following) for row, following in pairs):
         message = f"YAML joins these {len(run.rows)} lines into one command: {shortened(run.text)}"
-        report.slip(run, "joined-lines", message, "write 'run: |' and the commands below it", effect="")
+        hint = "write 'run: |' and the commands below it; if they are one command, write 'run: >'"
+        report.slip(run, "joined-lines", message, hint, effect="")
     if run.has_comment and _has_open_quote(run.text):
         message = "YAML treats the text after ' #' as a comment, which leaves a quote in this command unclosed"
         report.warn(run, "cut-command", message, "write 'run: |' and the command below it")
@@ -119,5 +121,8 @@ def _check_interpreter(run: Node, first: str, report: DocumentReport) -> None:
     if wanted is None or wanted == SHELL:
         return
     message = f"'run' is a script for /bin/sh, but its first line names {shortened(wanted, 40)}"
-    hint = "write it as 'script:', which is run by its own interpreter"
+    if is_shell(wanted) and wanted in _LIKE_SHELL:  # a `script` would lose templates, `-e` and `pipefail`
+        hint = f"add 'shell: {wanted}'"
+    else:
+        hint = "write it as 'script:', which is run by its own interpreter"
     report.slip(run, "other-interpreter", message, hint, effect="")

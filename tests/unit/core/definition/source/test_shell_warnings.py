@@ -44,3 +44,16 @@ def test_a_misleading_shell_command_is_reported(run: str, code: str) -> None:
 )
 def test_an_unambiguous_shell_command_gets_no_warning(run: str) -> None:
     assert codes(run) == set()
+
+
+@pytest.mark.parametrize(
+    ("run", "advice", "repaired"),
+    [
+        ("pytest\n  tests/unit", "run: >", ">\n  pytest\n  tests/unit"),
+        ("|\n  #!/bin/bash\n  make", "shell: bash", "|\n  #!/bin/bash\n  make\nshell: bash"),
+    ],
+)
+def test_the_hint_has_a_repair_that_keeps_the_meaning(run: str, advice: str, repaired: str) -> None:
+    (error,) = lint_pipeline(f"name: W\nimage: a\nrun: {run}\n", actions=None).errors
+    assert advice in (error.hint or "")
+    assert codes(repaired) == set()

@@ -205,6 +205,11 @@ class ShellReader:
         self._scan_to(offset)
         return self._at == offset and self._opener() not in _TOKEN_INSIDE
 
+    def is_argument_code_at(self, offset: int) -> bool:
+        """Return whether `offset` is in an argument that a second shell reads as code, as after `ssh` or `sh -c`."""
+        self._scan_to(offset)
+        return self._at == offset and self._is_parsed_again(offset)
+
     def quotes_twice_at(self, offset: int) -> bool:
         """Return whether `offset` is inside quotes, and no second shell would read further quotes there."""
         self._scan_to(offset)

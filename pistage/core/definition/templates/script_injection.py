@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.shell_contexts import script_for
+from pistage.core.definition.document.shell_contexts import ShellReader, script_for
 from pistage.core.definition.templates.scope import Scope, TaintedText, ValueSupplier
 from pistage.core.definition.templates.taint import code_in, publishers_in, render_with_taint, unquoted_inputs_in
 from pistage.core.definition.templates.template import Segment, is_template
@@ -112,13 +112,16 @@ class ScriptChecks(Mutable, kw_only=False):
                 problems[value] = f"has {character!r}, which is shell syntax here"
             elif value.giver is not ValueSupplier.TRUSTED:
                 self.injected.append(value)
+        reader = ShellReader(script)
+        parsed_twice = set(filter(reader.is_argument_code_at, sorted(value.at for value in problems)))
         refused: set[str] = set()  # a value that was passed on is tainted once for each supplier
         for value in sorted(known, key=lambda one: one.is_stored):
             problem = _problem_of(value, problems.get(value), report)
             if problem is not None and value.printed not in refused:
                 refused.add(value.printed or "")
                 add_finding = report.forgive if value.is_stored else report.error
-                add_finding(at, "shell-syntax", f"the value of '{shortened(value.name)}' {problem}", _repair_for(value))
+                hint = _repair_for_second_shell(value) if value.at in parsed_twice else _repair_for(value)
+                add_finding(at, "shell-syntax", f"the value of '{shortened(value.name)}' {problem}", hint)
 
     def check_image(self, node: Node | None, scope: Scope, report: DocumentReport) -> None:
         """Record the untrusted parameters that could select the registry or namespace of a container image.
@@ -218,6 +221,15 @@ def _repair_for(value: TaintedText) -> str:
     if value.giver is ValueSupplier.STRANGER:
         return f"in the pipeline, {as_word}; '| raw' is only for the values of editors and for 'options'"
     return f"{as_word}; if the value is meant as shell code, write {{{{ .{name} | raw }}}}"
+
+
+def _repair_for_second_shell(value: TaintedText) -> str:
+    """Return the hint for a value in the code of `ssh` or `sh -c`, which would split a variable or a bare `q` again."""
+    template = f"{{{{ .{shortened(value.name, 40)} | q }}}}"
+    as_word = f'a second shell reads this text: to pass spaces and wildcards, write "COMMAND {template}"'
+    if value.giver is ValueSupplier.STRANGER:
+        return as_word
+    return f"{as_word}; if the value is meant as shell code, end its template with '| raw'"
 
 
 def _sensitive_access_of(plan: Plan) -> str:

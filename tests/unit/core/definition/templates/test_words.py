@@ -76,6 +76,15 @@ def test_both_repairs_of_the_hint_work() -> None:
         assert [step.script for step in task.steps()] == [script]
 
 
+@pytest.mark.parametrize("script", ["ssh host rm {{ .v }}", "ssh host rm {{ .v | q }}", 'sh -c "rm {{ .v }}"'])
+@pytest.mark.parametrize("foreign", [(), ("v",)])
+def test_hint_for_a_second_shell_keeps_the_value_one_word_there(script: str, foreign: Any) -> None:
+    (error,) = errors_of(text_of(script), "a *", foreign=foreign)
+    assert '"COMMAND {{ .v | q }}"' in error["hint"]
+    assert "PISTAGE_PARAM" not in error["hint"]
+    assert errors_of(text_of('ssh host "rm {{ .v | q }}"'), "a *", foreign=foreign) == []
+
+
 @pytest.mark.parametrize(
     "keys",
     [

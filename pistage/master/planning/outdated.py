@@ -17,7 +17,7 @@ from pistage.core.definition import Finding
 from pistage.core.field_versions import without_rules
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.commits import Commit
-from pistage.core.trigger_settings import AfterRule
+from pistage.core.trigger_settings import AfterRule, Webhook
 from pistage.core.values.parameters import from_stored
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
@@ -27,6 +27,7 @@ from pistage.master.state.queries import schedule_queries, upgrade_queries
 from pistage.value import Frozen, replace
 
 _CHECK_HINT: Final = "check it against docs/operations/upgrading.md; this notice ends when its file is replaced"
+_SAMPLE_TEXT: Final = "two words"  # 0.7.0 let a payload put this into a script without quotes
 _CACHE_MS: Final = 600_000  # an action that a file calls can change, so a result is used only this long
 
 
@@ -79,7 +80,9 @@ class OutdatedFinder:
         submission = Submission(trigger["source"], trigger["action"], is_stored=True, names_secrets=True)
         if row["kind"] == "schedule":
             return _scheduled(replace(submission, start_node=trigger["start_node"]), trigger["spec"], commit)
-        rule = codec.from_json_or_none(AfterRule, trigger["spec"]) if row["kind"] == "after" else None
+        if row["kind"] == "webhook":
+            return _delivered(submission, trigger["spec"])
+        rule = codec.from_json_or_none(AfterRule, trigger["spec"])
         return replace(submission, parameters=from_stored(rule.parameters, rule.written)) if rule else submission
 
     async def _effect_on(self, project: str, row: Row, submission: Submission) -> _Effect:
@@ -93,19 +96,28 @@ class OutdatedFinder:
         return effect
 
     async def _examine(self, project: str, kind: str, submission: Submission) -> _Effect:
-        """Plan a file whose parameters are stored, or lint it if only a run can supply them."""
+        """Plan a file whose parameters are stored, or lint it if only a run can supply them.
+
+        A webhook's file gets both checks, because the sample payload may skip some of its tasks.
+        """
+        on_values = _Effect()
         try:
-            if kind in {"schedule", "after"}:
+            if kind != "action":
                 planned, _ = await self._planner.plan(submission, project)
-                return _effect_of(planned.forgiven, planned.plan)
+                on_values = _effect_of(planned.forgiven, planned.plan)
+                if kind != "webhook":
+                    return on_values
         except PistageError as refusal:
             if refusal.code is Code.UNAVAILABLE:
                 return _Effect()
+            if kind == "webhook":
+                on_values = _effect_on_payloads(refusal)
         try:
             found = await self._planner.lint(submission, project)
         except PistageError:  # its action was removed, which its runs report
             return _Effect()
-        return _effect_of(found.forgiven, found.draft)
+        on_file = _effect_of(found.forgiven, found.draft)
+        return on_values if on_values.message and not on_file.is_refused else on_file
 
 
 def _scheduled(submission: Submission, spec: str, commit: Commit | None) -> Submission | None:
@@ -115,6 +127,24 @@ def _scheduled(submission: Submission, spec: str, commit: Commit | None) -> Subm
     if commit is None:
         return replace(submission, parameters=parameters)
     return scheduled_submission(commit, parameters) if commit.git.file in commit.exempt_files else None
+
+
+def _delivered(submission: Submission, spec: str) -> Submission:
+    """Return what a webhook runs if each value of the payload has several words."""
+    webhook = codec.from_json_or_none(Webhook, spec)
+    if webhook is None:
+        return submission
+    parameters = from_stored(webhook.parameters, webhook.written) | dict.fromkeys(webhook.inputs, _SAMPLE_TEXT)
+    return replace(submission, parameters=parameters, from_payload=tuple(webhook.inputs))
+
+
+def _effect_on_payloads(refusal: PistageError) -> _Effect:
+    """Describe the refusal of the sample payload, if the reason is that a value would not stay one word."""
+    findings: list[Finding] = codec.from_plain(list[Finding], refusal.details.get("findings", []))
+    for finding in findings:
+        if finding.code == "shell-syntax" and finding.severity == "error":
+            return _Effect("refuses a delivery whose value would not stay one word in its script", finding.hint or "")
+    return _Effect()
 
 
 def _effect_of(forgiven: Sequence[Finding], plan: Plan | None) -> _Effect:

@@ -85,6 +85,23 @@ async def test_stored_files_keep_running_and_are_listed(tmp_path: Path, monkeypa
         assert (await listed(api)).keys() == refused - {"action Noted"}
 
 
+async def test_webhook_is_listed_if_its_values_would_not_stay_one_word(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with a_master(tmp_path) as api:
+        with earlier_rules(monkeypatch):
+            await put(api, "bare", definition=PLAIN, inputs={"flags": "flags"})
+            await put(api, "fixed", definition=PLAIN, inputs={}, **{"with": {"flags": "-a -b"}})
+            await put(api, "quoted", definition=PLAIN.replace(".flags", ".flags | q"), inputs={"flags": "flags"})
+            await put(api, "typed")
+        await upgrade(api, monkeypatch)
+
+        found = await listed(api)
+        assert found.keys() == {"webhook bare", "webhook fixed"}
+        assert "{{ .flags | q }}" in found["webhook bare"]["hint"]
+        assert [(await send(api, {"flags": "a b"}, name=name))[0] for name in ("bare", "fixed")] == [422, 201]
+
+
 async def run_schedule(api: Api) -> int:
     return (await api.call("POST", "/api/v1/schedules/shop%2Fprices%2Fci/run", json={}))[0]
 

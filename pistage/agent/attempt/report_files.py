@@ -32,6 +32,7 @@ from pistage.core.model import Result, State
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.artifacts_and_caches import ReportPaths
 from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.service_steps import is_service_step
 from pistage.core.plans.splits import ShareReport
 from pistage.core.reports import CoverageReport, JUnitResults, summary_of
 from pistage.core.reports.contradictions import Contradiction, ContradictionCode, contradiction_of, contradiction_text
@@ -121,9 +122,9 @@ class ReportFiles:
         By default, a failed step that the task tolerates explains any problem, and a step that a condition has skipped
         explains missing results.
         """
-        has_failed_step = any(
-            isinstance(event, StepFinished) and event.result.state is State.FAILED for event in self._entry.events
-        )
+        # A service is reported as a step too, but its exit code explains nothing.
+        ends = (one for one in self._entry.events if isinstance(one, StepFinished) and not is_service_step(one.step))
+        has_failed_step = any(end.result.state is State.FAILED for end in ends)
         has_skipped_step = any(step.skip_reason is not None for step in self._entry.assign.task.steps())
         needs_passes = declared.is_strict or (declared.decides and not has_failed_step)
         needs_results = declared.is_strict or (needs_passes and not has_skipped_step)

@@ -13,6 +13,7 @@ import pytest
 from pistage.agent.service import AgentService
 from pistage.core import limits
 from pistage.core.model import State
+from pistage.core.plans.artifacts_and_caches import ReportPaths
 from pistage.core.plans.plan import HealthCheck, Mount, Service, ServicePort, Volume
 from pistage.core.plans.service_steps import service_step
 from pistage.wire import Release
@@ -119,6 +120,22 @@ async def test_service_that_has_exited_does_not_run_again_after_an_agent_restart
     await master.send(Release(run_id=assign.run_id))
     assert (end.result.state, end.result.reason) == (State.SUCCEEDED, "")
     assert master.stdout(end.attempt_id, "2") == b"row\n"
+
+
+async def test_failed_service_does_not_excuse_failed_tests(master: FakeMaster) -> None:
+    mounts = (Mount(kind="volume", source="data", target="/data"),)
+    crash = "until [ -e /data/go ]; do sleep 0.1; done; touch /data/gone; exit 1"
+    service = Service(name="db", image="busybox", command=("sh", "-c", crash), mounts=mounts)
+    steps = (
+        script("touch /data/go; until [ -e /data/gone ]; do sleep 0.1; done; sleep 2"),  # the agent sees the exit
+        script("""echo '<testsuite><testcase name="a"><failure/></testcase></testsuite>' >junit.xml""", id="2"),
+    )
+    reports = ReportPaths(junit=("junit.xml",), decides=True)
+    work = with_contexts(task(*steps, services=(service,), reports=reports, shares_workspace=True), mounts=mounts)
+    assign = await master.assign(work, volumes=(Volume(name="data"),), keeps_service_logs=True)
+    end = await master.finished(assign)
+    await master.send(Release(run_id=assign.run_id))
+    assert (end.result.state, "1 test (a) failed" in end.result.reason) == (State.FAILED, True), end.result.reason
 
 
 async def test_service_runs_with_its_user_volume_and_limits(master: FakeMaster) -> None:

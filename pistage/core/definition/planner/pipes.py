@@ -28,7 +28,8 @@ def with_pipefail(step: Step, node: MapNode, report: DocumentReport) -> Step:
         report.slip(at or node, "early-reader", message, reader.repair, effect="")
         return step
     has_own_options = bool(step.shell) and step.shell[1:] != SHELL_OPTIONS[shell.name]
-    changes_script = step.script is not None and (has_own_options or (own.may_need_option and shell.may_lack_pipefail))
+    lacks_option = own.may_need_option and "pipefail" not in SHELL_OPTIONS[shell.name]
+    changes_script = step.script is not None and (has_own_options or lacks_option)
     if changes_script or any(one.may_need_option for one in of_hooks):
         return replace(step, has_pipefail=True)
     return step

@@ -20,6 +20,7 @@ CONDITION = "if a | grep -q x; then b; fi"
         ("run: a || b", False),
         ("run: a | b", True),
         ("run: a | b\nshell: sh", True),
+        ("run: a | b\nshell: ksh", True),
         ("run: a | b\nshell: bash", False),
         ("run: a\nshell: bash -x", True),
         ("run: a | b\ncompat: gitlab", True),

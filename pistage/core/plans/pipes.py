@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Sequence
+from itertools import dropwhile
 from typing import Final
 
 from pistage.core.plans.shell_tokens import DEPTH_MAX, NestingError, ShellToken, tokens_of
@@ -21,13 +22,16 @@ _SEPARATORS: Final = frozenset({";", "&", "\n"})
 _ASSIGNMENT: Final = re.compile(r"\w+(?:\[[^]]*\])?\+?=")
 #: Commands that run their arguments as a command.
 _WRAPPERS: Final = frozenset({"command", "exec", "env", "sudo", "busybox", "time"})
+#: What else may precede a program: wrappers that have arguments, as in `timeout 5`, and the options of any wrapper.
+_BEFORE_PROGRAM: Final = re.compile(r"timeout|stdbuf|nice|-.*|[\d.]+[smhd]?")
 _RUNS_OTHER_CODE: Final = frozenset({".", "source", "eval"})
 #: The options of `grep` that end it at a match. The letters before them are other options that take no value.
 _GREP_STOPS: Final = re.compile(r"-[abcEFGHhIinoPrRsUvwxz]*[qmlL].*|--(?:quiet|silent|max-count.*|files-with.*)")
 _GREP_TAKES_VALUE: Final = re.compile(r"-[abcEFGHhIinoPrRsUvwxz]*[ef]")
 #: The command `q` of `sed`, after an address or another command.
-_SED_QUITS: Final = re.compile(r"(?:^|[;{\n\d/$])\s*[qQ]\d*\s*(?:[;}\n]|$)")
-_AWK_EXITS: Final = re.compile(r"\bexit\b")
+_SED_QUITS: Final = re.compile(r"(?:^|[;{\n\d/$!])[ \t]*[qQ]\d*[ \t]*(?:[;}\n]|$)")
+#: The statement `exit` of `awk`, rather than that word in a pattern or a string.
+_AWK_EXITS: Final = re.compile(r"(?:[{;)\n]|\belse\b)[ \t]*exit\b")
 _AWK_END: Final = re.compile(r"\bEND\b")
 _GREP_REPAIR: Final = "let grep read everything, as in | grep PATTERN >/dev/null"
 _HEAD_REPAIR: Final = "let the command read everything, as in | sed -n 1p"
@@ -78,12 +82,14 @@ class _Parser:
 
     def script(self, tokens: Sequence[ShellToken]) -> EarlyReader | None:
         outer = self._pending
+        had_pipefail = self._has_pipefail  # a command substitution is a subshell
         self._pending = list(reversed(tokens))
         last = self._list()
         while self._pending:  # a closing word without its opening
             self._pending.pop()
             last = self._list()
         self._pending = outer
+        self._has_pipefail = had_pipefail
         return last
 
     def _list(self) -> EarlyReader | None:
@@ -267,8 +273,8 @@ def _command_words(tokens: Sequence[ShellToken]) -> list[str]:
 
 
 def _early_reader(words: Sequence[str]) -> EarlyReader | None:
-    program = words[0].rpartition("/")[2]
-    arguments = words[1:]
+    path, *arguments = list(dropwhile(_BEFORE_PROGRAM.fullmatch, words)) or [""]
+    program = path.rpartition("/")[2]
     match program:
         case "grep" | "egrep" | "fgrep" | "zgrep" | "rg":
             option = _stopping_option(arguments)

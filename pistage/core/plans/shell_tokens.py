@@ -16,6 +16,9 @@ _OPERATOR: Final = re.compile(rf"(?P<redirection>{_REDIRECTION})|&&|\|\||\|&|;;&
 _PLAIN: Final = re.compile(r"[^ \t\r\n|&;()<>\\'\"`$]+")
 _PLAIN_IN_QUOTES: Final = re.compile(r'[^\\"`$]+')
 _PLAIN_IN_BRACES: Final = re.compile(r"[^\\'\"`$}]+")
+_PLAIN_IN_QUOTED_BRACES: Final = re.compile(r'[^\\"`$}]+')
+#: The start of `${x:-word}` and the like. Inside double quotes, an apostrophe in their word is literal.
+_BRACES_WITH_WORD: Final = re.compile(r"\{\w+:?[-=?+]")
 _SINGLE_QUOTES: Final = re.compile(r"'([^']*)'?|\$'((?:\\.|[^'\\])*)'?", re.DOTALL)
 _BACKTICKS: Final = re.compile(r"`((?:\\.|[^`\\])*)`?", re.DOTALL)
 _PARENTHESIS: Final = re.compile(r"[()]")
@@ -75,8 +78,8 @@ class _Scanner:
         return self._at < len(self._script)
 
     def _operator(self) -> ShellToken | None:
-        if self._script.startswith("((", self._at):
-            return None  # arithmetic, which `_word` reads
+        if self._starts_arithmetic():
+            return None  # `_word` reads it
         found = self._match(_OPERATOR)
         if found is None:
             return None
@@ -115,32 +118,34 @@ class _Scanner:
         """Read the next part of a word, and return its literal text. Return None at the end of the word or quotes."""
         if found := self._match(plain):
             return found[0]
-        is_quoted = plain is _PLAIN_IN_QUOTES
+        is_quoted = plain is _PLAIN_IN_QUOTES or plain is _PLAIN_IN_QUOTED_BRACES
         if not is_quoted and (found := self._match(_SINGLE_QUOTES)):
             return found[1] or found[2] or ""
         match self._script[self._at : self._at + 1]:
             case "\\":
                 self._at += 2
                 return self._script[self._at - 1 : self._at].strip("\n")
-            case '"' if not is_quoted:
+            case '"' if plain is not _PLAIN_IN_QUOTES:
                 return self._enclosed(_PLAIN_IN_QUOTES, substitutions)
             case "$" | "`":
-                return self._expansion(substitutions)
+                return self._expansion(substitutions, is_quoted=is_quoted)
             case _:
                 return None
 
-    def _expansion(self, substitutions: list[tuple[ShellToken, ...]]) -> str:
+    def _expansion(self, substitutions: list[tuple[ShellToken, ...]], *, is_quoted: bool) -> str:
         if found := self._match(_BACKTICKS):
             self._check_depth()
             code = re.sub(r"\\([\\`$])", r"\1", found[1])
             substitutions.append(_Scanner(code, self._depth + 1).tokens(is_nested=False))
             return ""
         self._at += 1
-        if self._script.startswith("((", self._at):
+        if self._starts_arithmetic():
             self._skip_parentheses()
         elif self._script.startswith("(", self._at):
             self._at += 1
             substitutions.append(self._substitution())
+        elif is_quoted and _BRACES_WITH_WORD.match(self._script, self._at):
+            self._enclosed(_PLAIN_IN_QUOTED_BRACES, substitutions)
         elif self._script.startswith("{", self._at):
             self._enclosed(_PLAIN_IN_BRACES, substitutions)
         else:
@@ -165,6 +170,19 @@ class _Scanner:
         tokens = self.tokens(is_nested=True)
         self._depth -= 1
         return tokens
+
+    def _starts_arithmetic(self) -> bool:
+        """Return whether `((` follows and ends with `))`. Otherwise it opens two subshells, as in `((a; b) | c)`."""
+        if not self._script.startswith("((", self._at):
+            return False
+        depth = 0
+        for found in _PARENTHESIS.finditer(self._script, self._at + 1):
+            depth += 1 if found[0] == "(" else -1
+            if depth == 0:
+                return self._script.startswith(")", found.end())
+            if depth > DEPTH_MAX:
+                raise NestingError
+        return True
 
     def _skip_parentheses(self) -> None:
         depth = 0

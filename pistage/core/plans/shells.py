@@ -13,7 +13,7 @@ from pistage.value import Frozen
 SHELL_OPTIONS: Final = {"bash": ("-eo", "pipefail"), "zsh": ("-eo", "pipefail")} | dict.fromkeys(
     ("sh", "ash", "dash", "ksh"), ("-e",)
 )
-_TURNS_OFF_ERREXIT: Final = re.compile(r"(?:^| )\+(?:[a-zA-Z]*e[a-zA-Z]*|[a-zA-Z]*o errexit)(?: |$)")
+_TURNS_OFF_ERREXIT: Final = re.compile(r"(?:^| )\+(?:[a-df-zA-Z]*e[a-zA-Z]*|[a-zA-Z]*o errexit)(?: |$)")
 
 
 class ShellCommand(Frozen):

@@ -28,6 +28,11 @@ IN_CONDITION = (
     "for x in a; do a 2>&1 | grep -q x || continue; done",
     "(set +o pipefail); a | grep -q x && b",
     "set +o pipefail; a; set -euo pipefail; a | grep -q x && b",
+    "x=$(set +o pipefail; a | head -n 1); a | grep -q x && b",
+    "a | sed '/x/!q' && b",
+    "a | timeout -k 1 5s grep -q x && b",
+    "a | sudo -E head && b",
+    "a | awk '{ if (/x/) print; else exit }' && b",
     "cat <<END\n'\nEND\na | grep -q x && b",
 )
 HARMLESS = (
@@ -47,6 +52,11 @@ HARMLESS = (
     "set +o pipefail\nif a | grep -q x; then b; fi",
     "a | while read line; do b; done && c",
     "diff <(a | head) b || c",
+    "if a | awk '/exit/ || $1 == \"exit\" { n++ } END { exit !n }'; then b; fi",
+    ': "${TOKEN:?can\'t be empty}"; a | b',
+    'echo "${x:-${y:-"a}"}\'s}" "${x#\'"\'}" ${x:-\'"\'}; a | b',
+    "((a; b) | c)",
+    "x=$((a; b) | c)",
 )
 WITHOUT_PIPE = (
     "a || b",
@@ -56,6 +66,7 @@ WITHOUT_PIPE = (
     "cat <<-'END'\n\tif a | head; then\n\tEND\nb",
     "echo $((1 | 2)) ${x:-a|b} >|file",
     "[[ $x =~ ^(a|b)$ ]] && (( x | 1 ))",
+    "(( (1 | 2) * (3 | 4) ))",
     "x=(a '|'); ls @(a|b)",
 )
 
@@ -84,7 +95,11 @@ def test_code_that_may_have_a_pipe_needs_the_option(script: str) -> None:
 
 @each("opening", ["$(", '"$(', "(", "{ ", "if ", "${x:-", "f() { ", "case a in a) "])
 def test_deep_nesting_counts_as_a_pipe(opening: str) -> None:
-    assert pipes_of(opening * 5_000 + "a | b").may_need_option or opening == "("  # `((` is arithmetic
+    assert pipes_of(opening * 5_000 + "a | b").may_need_option
+
+
+def test_long_sed_program_is_read_in_linear_time() -> None:
+    assert pipes_of("a | sed '" + "\n" * 500_000 + "' && b").in_condition is None
 
 
 @pytest.mark.parametrize("seed", range(3))

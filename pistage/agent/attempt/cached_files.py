@@ -142,7 +142,8 @@ class CachedFiles(LinkedTree):
         found = await self.find(Selection(map(self._absolute, patterns)))
         files = [entry for entry in found.entries if entry.kind is FileKind.FILE]
         if cache.needs_exact_hit and not files:  # the hash would never change, so every hit would count as exact
-            raise ExecutionError(FailureClass.FAILURE, f"cache.files matches no file: {abbreviate_names(patterns)}")
+            problem = f"before the step starts, cache.files matches no file: {abbreviate_names(patterns)}"
+            raise ExecutionError(FailureClass.FAILURE, problem)
         names = [[_bytes(self.path_in_bundle(file.path)), file.size] for file in files]
         digest = hashlib.sha256(pack_value(names))
         async with aclosing(self.read(files, list(block_lengths(file.size for file in files)))) as contents:

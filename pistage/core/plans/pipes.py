@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Sequence
-from itertools import dropwhile
+from itertools import chain, dropwhile, islice
 from typing import Final
 
 from pistage.core.plans.shell_tokens import DEPTH_MAX, NestingError, ShellToken, tokens_of
@@ -33,7 +33,9 @@ _SED_QUITS: Final = re.compile(r"(?:^|[;{\n\d/$!])[ \t]*[qQ]\d*[ \t]*(?:[;}\n]|$
 #: The statement `exit` of `awk`, rather than that word in a pattern or a string.
 _AWK_EXITS: Final = re.compile(r"(?:[{;)\n]|\belse\b)[ \t]*exit\b")
 _AWK_END: Final = re.compile(r"\bEND\b")
-_GREP_REPAIR: Final = "let grep read everything, as in | grep PATTERN >/dev/null"
+_GREP_REPAIR: Final = (
+    "let grep read everything, as in | grep PATTERN >/dev/null, or write set +o pipefail if the input never ends"
+)
 _HEAD_REPAIR: Final = "let the command read everything, as in | sed -n 1p"
 
 
@@ -77,6 +79,7 @@ class _Parser:
         self.in_condition: EarlyReader | None = None
         self._has_pipefail = True
         self._functions: dict[str, EarlyReader | None] = {}
+        self._reading_functions: dict[str, EarlyReader | None] = {}  # the early readers that functions start with
         self._pending: list[ShellToken] = []  # the next token is the last
         self._depth = 0
 
@@ -101,7 +104,8 @@ class _Parser:
         while self._next not in _LIST_ENDS:
             if last and self._next_command_has("$?") and not self._next_command_has("141"):
                 self._decides(last)
-            last = self._and_or()
+            passed_on = last if self._next == "return" and not self._has_argument() else None
+            last = self._and_or() or passed_on
             self._skip(_SEPARATORS)
         self._depth -= 1
         return last
@@ -133,7 +137,8 @@ class _Parser:
     def _command(self, *, reads_pipe: bool) -> EarlyReader | None:
         match self._next:
             case "(" | "{":
-                found = self._group()
+                first = self._reader_at_start()
+                found = self._group() or (first if reads_pipe and self._has_pipefail else None)
             case "if" | "while" | "until":
                 found = self._conditional()
             case "for" | "select":
@@ -201,9 +206,12 @@ class _Parser:
         self.runs_other_code |= words[0] in _RUNS_OTHER_CODE
         if words[0] == "set" and "pipefail" in words:
             self._has_pipefail = not words[words.index("pipefail") - 1].startswith("+")
+        self.runs_other_code |= words[0] == "trap" and any("|" in word for word in words)
+        if not self._has_pipefail:
+            return None
         if words[0] in self._functions:
-            return self._functions[words[0]] if self._has_pipefail else None
-        return _early_reader(words) if reads_pipe and self._has_pipefail else None
+            return self._functions[words[0]] or (self._reading_functions[words[0]] if reads_pipe else None)
+        return _early_reader(words) if reads_pipe else None
 
     def _function(self, words: Sequence[str]) -> None:
         """Read the body of a function, after `NAME` or `function NAME`."""
@@ -212,7 +220,23 @@ class _Parser:
             self._skip_past(")")
         self._skip({"\n"})
         if self._next in {"(", "{"}:
+            self._reading_functions[name] = self._reader_at_start()
             self._functions[name] = self._group()
+
+    def _reader_at_start(self) -> EarlyReader | None:
+        """Return the early reader with which the next group starts, unless a later command may read the rest."""
+        inside = dropwhile(lambda token: token.raw == "\n", islice(reversed(self._pending), 1, None))
+        words = []
+        for token in inside:
+            if token.is_operator and not token.is_redirection:
+                following = next((one.raw for one in chain([token], inside) if one.raw not in _SEPARATORS), "")
+                command = _command_words(words)
+                return _early_reader(command) if command and following in {")", "}"} else None
+            words.append(token)
+        return None
+
+    def _has_argument(self) -> bool:
+        return len(self._pending) > 1 and not self._pending[-2].is_operator
 
     def _words(self) -> list[ShellToken]:
         """Read the words of a simple command, without its redirections."""

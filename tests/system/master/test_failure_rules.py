@@ -7,6 +7,7 @@ import pytest
 
 from pistage.core.commands import versions
 from tests.support.cases import each
+from tests.support.core.definition.documents import plan_of, refused
 from tests.support.master.fakes import Api
 from tests.support.master.reuse import Ended, a_cluster, a_site, run, started
 
@@ -109,6 +110,7 @@ async def test_artifact_in_files_must_exist(api: Api, build: str, keys: str, rea
         (f"{LATE}, deploys: staging, matrix: {{a: [1, 2]}}, run: 'true'", "", True),
         ("steps: [{run: 'true'}, {dep: Stage, when: false}]", "", True),
         ("call: Stage, when: false", "", True),
+        ("deploys: staging, steps: [{run: 'true', when: false}]", "", True),
         (f"call: Stage, {LATE}", "", True),
         ("call: Maybe", "", True),
         (f"{LATE.replace('==', '!=')}, deploys: staging, run: 'true'", "", False),
@@ -127,6 +129,16 @@ async def test_skipped_gate_stays_shut(api: Api, gate: str, keys: str, is_shut: 
     if is_shut:
         assert not ended.tasks["ship"]["attempts"]
         assert_ends(await ended.retry(failed=True), "ship", "'when' skipped")
+
+
+def test_gate_whose_steps_the_run_may_all_skip_is_refused() -> None:
+    actions = {"Stage": f"name: Stage\n{ACTIONS['Stage']}"}
+    when = "when: .needs.flag.outputs.go == 'go'"
+    for gate in (f"steps: [{PASS}, {{dep: Stage, {when}}}]", f"deploys: staging, steps: [{{run: x, {when}}}]"):
+        text = f"{HEAD}{FLAG}  gate: {{needs: flag, {gate}}}\n"
+        assert plan_of(text, actions).task_of("gate").deploys == "staging"
+        [finding] = refused(text + f"  ship: {{needs: gate, {SHIP}}}", actions)
+        assert "may skip every step of the deployment in 'gate'" in str(finding["message"])
 
 
 async def test_rollback_passes_a_gate_that_its_release_has_passed(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ from pistage.core.definition.planner import step_keys
 from pistage.core.definition.planner.action_body import body_of
 from pistage.core.definition.planner.call_sites import CallSite, has_own_images
 from pistage.core.definition.planner.dep_warnings import StorageUsers, check_meaning
-from pistage.core.definition.planner.gates import SkippedGates
+from pistage.core.definition.planner.gates import SkippedGates, skips_of_steps
 from pistage.core.definition.planner.input_validation import validate_action_inputs
 from pistage.core.definition.planner.isolation import ActionUse, Storage
 from pistage.core.definition.planner.nesting import check_nested_group
@@ -196,7 +196,12 @@ class Expander(Mutable, kw_only=False):
         self._add_environments(use, group, task)
         if use.skip_reason is not None and not use.is_filtered:
             self._note_skipped_gates(group, task)
-        return self._expand_steps(use, group, task, own.over(use.far), verdict)
+        expanded = self._expand_steps(use, group, task, own.over(use.far), verdict)
+        is_one_variant = self.renderer.matrix.parameter is not None
+        if group.deploys is not None and use.skip_reason is None and not is_one_variant:
+            steps = list(SequenceBlock(children=expanded.children).steps())
+            self.skipped_gates.update((task.name, kind) for kind in skips_of_steps(steps, task.late))
+        return expanded
 
     def _move_matrix_to_task(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> tuple[CallSite, TaskSource]:
         """Make an action's matrix the matrix of the run's task, whose only step is that action.

@@ -8,20 +8,25 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal
 
+from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
 from pistage.core.plans.calls import calls_around
 from pistage.core.plans.dependents import all_needs_of
 from pistage.core.plans.gates import Gate
-from pistage.core.plans.plan import Task
+from pistage.core.plans.plan import Step, Task
 from pistage.core.plans.runtime_expressions import LateKind, LateValue
+from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import replace
 
-GateKind = Literal["approval", "deployment"]
+#: "steps" is a deployment whose steps are all skipped, and "late steps" one for which the run decides that.
+GateKind = Literal["approval", "deployment", "steps", "late steps"]
 #: The approvals and deployments that a false condition has removed during planning, by the name of their task.
 SkippedGates = set[tuple[str, GateKind]]
 
 
-def with_gates(tasks: Sequence[Task], skipped: SkippedGates) -> tuple[Task, ...]:
+def with_gates(
+    tasks: Sequence[Task], skipped: SkippedGates, report: DocumentReport, at: SourcePosition
+) -> tuple[Task, ...]:
     """Set `gates` in each deployment. A retirement deploys nothing, so only approvals are its gates."""
     if not any(task.deploys and task.skip_reason is None for task in tasks):
         return tuple(tasks)
@@ -37,7 +42,11 @@ def with_gates(tasks: Sequence[Task], skipped: SkippedGates) -> tuple[Task, ...]
         for source, kind, gate in candidates:
             is_decided = not read.isdisjoint([source, *calls_around(source, callers)])
             applies = kind == "approval" or not deployment.is_retirement
-            if applies and source in upstream and gate.task not in own and not is_decided:
+            if not applies or source not in upstream or gate.task in own or is_decided:
+                continue
+            if kind == "late steps":
+                _refuse_late_steps(source, deployment, report, at)
+            else:
                 yield gate
 
     def completed(task: Task) -> Task:
@@ -48,6 +57,22 @@ def with_gates(tasks: Sequence[Task], skipped: SkippedGates) -> tuple[Task, ...]
         return replace(task, gates=tuple(certain[:1] or gates))
 
     return tuple(map(completed, tasks))
+
+
+def skips_of_steps(steps: Sequence[Step], late: Sequence[LateValue]) -> list[GateKind]:
+    """Return how conditions can skip all `steps` of a deployment. `late` has the runtime expressions of its task."""
+    conditional = {one.at for one in late if one.kind is LateKind.WHEN}
+    planned = {step.id for step in steps if step.skip_reason is None}
+    if not steps or not planned <= conditional:
+        return []
+    return ["late steps" if planned else "steps"]
+
+
+def _refuse_late_steps(gate: str, deployment: Task, report: DocumentReport, at: SourcePosition) -> None:
+    """Report a gate whose task succeeds even if it deploys nothing, so that the leader could not tell."""
+    names = shortened(gate, 40), shortened(deployment.name, 40)
+    message = "conditions may skip every step of the deployment in '{}', and '{}' would still deploy".format(*names)
+    report.slip(at, "bad-deployment", message, "give the deployment a task of its own, with the 'when'", effect="")
 
 
 def _gates_in(
@@ -65,6 +90,8 @@ def _gates_in(
                     yield kind, Gate(task=name)
         elif (task.name, kind) in skipped:
             yield kind, Gate(task=task.name, is_skipped=True)
+    of_steps: tuple[GateKind, ...] = ("steps", "late steps")
+    yield from ((kind, Gate(task=task.name, is_skipped=True)) for kind in of_steps if (task.name, kind) in skipped)
 
 
 def _conditions_of(task: Task) -> list[LateValue]:

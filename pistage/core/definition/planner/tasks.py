@@ -94,7 +94,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     tasks = tuple(sorted(planned, key=lambda task: task.is_template))
     _refuse_repeated_names(definition, tasks)
     needs = {task.name: task.needs for task in tasks}
-    tasks = with_gates(_blocked_by_todos(tasks, needs), graph.skipped_gates)
+    tasks = with_gates(_blocked_by_todos(tasks, needs), graph.skipped_gates, report, definition.node)
     if library.is_of_repository:
         check_caches_are_stored(definition, tasks, library.commit)
     _check_effects(definition, tasks, scope, renderer)

@@ -8,6 +8,10 @@ from pistage.core.plans.pipes import pipes_of
 from tests.support.cases import each
 
 IN_CONDITION = (
+    "a | { grep -q x; } && b",
+    "a | (head -n 1) || b",
+    "f() {\n  grep -q x\n}\nif a | f; then b; fi",
+    "f() { a | grep -q x; return; }; f || b",
     "if docker ps | grep -q web; then a; fi",
     "if a; then b; elif c |\n  grep -Eiq 'x|y'; then d; fi",
     "while a | head -n 1; do b; done",
@@ -36,6 +40,9 @@ IN_CONDITION = (
     "cat <<END\n'\nEND\na | grep -q x && b",
 )
 HARMLESS = (
+    "a | { read header; sort; } || b",
+    "f() { grep -q x file; }; f && a | b",
+    "f() { a | head -n 1; return 0; }; f || b",
     "a | head -n 1",
     "a | head -n 1 || true",
     "a | head || [ $? -eq 141 ]",
@@ -87,7 +94,7 @@ def test_other_uses_of_the_character_are_no_pipes(script: str) -> None:
     assert not pipes_of(script).may_need_option
 
 
-@each("script", [". ./ci.sh", "cd a && source lib.sh", 'eval "$COMMAND"', "set -o pipefail"])
+@each("script", [". ./ci.sh", "cd a && source lib.sh", 'eval "$COMMAND"', "set -o pipefail", "trap 'a | b' EXIT"])
 def test_code_that_may_have_a_pipe_needs_the_option(script: str) -> None:
     found = pipes_of(script)
     assert (found.has_pipe, found.may_need_option) == (False, True)

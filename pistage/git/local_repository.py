@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -28,6 +29,8 @@ from pistage.value import Frozen, replace
 
 _NAMED_MAX: Final = 5  # paths that one warning lists by name
 _NO_VALUE: Final = frozenset({"unspecified", "unset", "set"})  # `git check-attr` prints these if there is no value
+#: A row of `git ls-files --eol` for a file with LF in the index and CRLF on disk. The group is its path.
+_ADDED_CR: Final = re.compile(r"i/lf +w/(?:crlf|mixed) [^\t]*\t(.+)", re.DOTALL)
 
 _KEPT_HEADERS: Final = (b"author ", b"committer ", b"encoding ")
 #: A first commit has no parent to take these from. Its time is fixed, so that equal files give an equal id.
@@ -188,6 +191,18 @@ class LocalRepository:
         if not staged.flagged:
             return frozenset()
         return staged.flagged.intersection(os.fsdecode(await self.git("ls-files", "-z", "--modified")).split("\0"))
+
+    async def with_added_cr(self) -> set[str]:
+        """Return the staged files whose CRLF line endings come from the user's settings, so that a clone lacks them.
+
+        Files with a filter are left out, because `write_unfiltered` would not give their content.
+        """
+        # Git reads every file and its blob to answer, so it is asked only if a setting converts line endings.
+        if await self.setting("core.autocrlf") in {"", "false"} and await self.setting("core.eol") != "crlf":
+            return set()
+        rows = os.fsdecode(await self.git("ls-files", "-z", "--eol")).split("\0")
+        paths = {found[1] for row in rows if (found := _ADDED_CR.fullmatch(row))}
+        return paths - (await self.filters_of(paths)).keys()
 
     async def restore(self, paths: Collection[str], listed: TreeListing, directory: Path) -> list[WorkingFile]:
         """Write the staged versions of `paths` into `directory`, as a clone would have them, and return their entries.

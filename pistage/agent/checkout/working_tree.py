@@ -82,10 +82,11 @@ async def _add_repository(
     if staged.absent:
         await tree.fetch_files_of_head(scratch)
     restored = await tree.restore(overlooked | {one.path for one in staged.absent}, listed, scratch / "files")
-    await run_in_thread(
-        _add_files, files, tree.top, place.prefix, [one for one in present if one.path not in overlooked]
-    )
-    await run_in_thread(_add_files, files, scratch / "files", place.prefix, restored)
+    converted = await _restore_line_endings(tree, [one for one in present if one.path not in overlooked], scratch)
+    not_from_disk = overlooked | {one.path for one in converted}
+    from_disk = [one for one in present if one.path not in not_from_disk]
+    await run_in_thread(_add_files, files, tree.top, place.prefix, from_disk)
+    await run_in_thread(_add_files, files, scratch / "files", place.prefix, [*restored, *converted])
     history = await _history_with_edits(tree, repository)
     await write_history(tree.git, history, scratch)
     submodules = await tree.submodules(listed, copied) if checkout.has_submodules else LocalSubmodules()
@@ -105,6 +106,17 @@ async def _add_repository(
         overlooked=overlooked,
     )
     return {path: submodules.is_shallow(path) for path in submodules.fetched}
+
+
+async def _restore_line_endings(
+    tree: LocalRepository, entries: Iterable[WorkingFile], scratch: Path
+) -> list[WorkingFile]:
+    """Write the `entries` that have CRLF only for the user's settings to `scratch`, as in a clone, and return them."""
+    paths = await tree.with_added_cr()
+    converted = [one for one in entries if one.path in paths and one.mode not in {LINK, SUBMODULE}]
+    if converted:
+        await tree.write_unfiltered([one.path for one in converted], scratch / "files", filters=())
+    return converted
 
 
 async def _history_with_edits(tree: LocalRepository, repository: _WaitingRepository) -> History:

@@ -101,9 +101,7 @@ async def compare(case: Case, habits: Habits, laptop: Laptop, directory: Path) -
         tree = _edited_clone(site, case, habits, directory / "clone")
         cluster = {"PISTAGE_SERVER": team.url, "PISTAGE_TOKEN": TOKEN}
         remote = await _run(team, tree, laptop.environ | cluster, "--event", case.event, "--remote")
-        # A local run keeps the line endings that this machine's Git has added.
-        # It also has only this clone from which to take the branches.
-        is_comparable = not (habits.has_autocrlf or habits.has_stale_fork)
+        is_comparable = not habits.has_stale_fork  # a local run has only this clone from which to take the branches
         local = await _run(own, tree, laptop.environ, "--event", case.event, "--yes") if is_comparable else None
         pushed = await _outcome_of(await _push(site, tree, case.event))
     if local is not None:

@@ -197,6 +197,22 @@ async def test_tree_on_a_windows_drive_gets_the_committed_modes_and_links(tmp_pa
     assert made.git("-c", "core.fileMode=true", "status", "--porcelain") == tree.git("status", "--porcelain") == ""
 
 
+@pytest.mark.parametrize("autocrlf", ["true", "input"])
+async def test_line_endings_are_those_of_a_clone(tmp_path: Path, autocrlf: str) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    tree.commit({"old": "1\n", "kept": "1\r\n", ".gitattributes": "*.bat eol=crlf\n*.raw -text\n*.up filter=up\n"})
+    tree.git("config", "core.autocrlf", autocrlf)
+    tree.git("config", "filter.up.clean", "tr a-z A-Z")
+    converted, unconverted = ("old", "new\tfile"), ("kept", "a.bat", "a.raw", "a.up")
+    for name in (*converted, *unconverted):
+        (tree.directory / name).write_bytes(b"a\r\n")
+    (tree.directory / "old").chmod(0o755)
+    made = await CheckingOut(tmp_path, NONE, tree.directory)(await local_facts_of(tree))
+    assert {(made.directory / name).read_bytes() for name in converted} == {b"a\n"}
+    assert {(made.directory / name).read_bytes() for name in unconverted} == {b"a\r\n"}
+    assert os.access(made.directory / "old", os.X_OK)
+
+
 async def test_assume_unchanged_and_skip_worktree_edits_are_left_out(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
     commit = tree.commit(dict.fromkeys("abc", "old"))

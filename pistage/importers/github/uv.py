@@ -21,8 +21,13 @@ _RANGE: Final = r"(?:[<>=!~]{1,2} ?)?\d[\d.*]{0,20}(?: ?, ?[<>=!~]{1,2} ?\d[\d.*
 _REQUIRED_VERSION: Final = re.compile(rf"""(?m)^required-version *= *["']({_RANGE})["']""")
 #: How `.tool-versions` and a list of requirements name it.
 _LISTED_VERSION: Final = re.compile(rf"(?m)^uv(?: +|(?=[<>=!~]))({_RANGE})(?![\w.])")
+#: How `uv.lock` names it.
+_LOCKED_VERSION: Final = re.compile(rf'(?m)^name = "uv"\r?\nversion = "({_RANGE})"')
+#: How `.tool-versions` names the version of Python. The action ignores a line with several.
+_LISTED_PYTHON: Final = re.compile(r"(?m)^python[ \t]+v?(\d[\w.]{0,20})[ \t\r]*(?:#|$)")
 #: The only major version of the action that activates an environment whenever it gets `python-version`.
 _ALWAYS_ACTIVATES: Final = 5
+_READS_PYTHON_SINCE: Final = 10  # the first major version that takes Python from `.tool-versions`
 _ACTIVATE: Final = 'uv venv\necho "$PWD/.venv/bin" >>"$GITHUB_PATH"; echo "VIRTUAL_ENV=$PWD/.venv" >>"$GITHUB_ENV"\n'
 
 
@@ -30,8 +35,9 @@ def set_up_uv(step: ActionStep) -> str:
     step.ignore("prune-cache cache-suffix github-token cache-python")
     cache_downloads(step, "" if step.source("enable-cache") == "false" else "uv", "cache-dependency-glob")
     activates = _activates_environment(step)
-    script = f"pip install {_requirement(step)}\n"
-    if python := step.source("python-version"):
+    files = [file for key in _FILE_INPUTS if (file := step.text(key))]
+    script = f"pip install {_requirement(step, files)}\n"
+    if python := step.source("python-version") or _python_in_files(step, files):
         script += f'export UV_PYTHON="{python}"; echo "UV_PYTHON=$UV_PYTHON" >>"$GITHUB_ENV"\n'
     return script + _ACTIVATE if activates else script
 
@@ -59,9 +65,19 @@ def _major_version(step: ActionStep) -> int | None:
     return int(found[1]) if found else None
 
 
-def _requirement(step: ActionStep) -> str:
+def _python_in_files(step: ActionStep, files: list[str]) -> str:
+    """Return shell text for the version of Python in a `.tool-versions` among `files`, or "" if there is none."""
+    if not files or not files[0].endswith(".tool-versions"):
+        return ""
+    found = _LISTED_PYTHON.search(step.job.conversion.read(posixpath.normpath(files[0])) or "")
+    if found is None or (_major_version(step) or _READS_PYTHON_SINCE) < _READS_PYTHON_SINCE:
+        return ""
+    step.say(f"the version of Python was copied from {shortened(files[0])}")
+    return f"${{UV_PYTHON:-{found[1]}}}"  # the job's own variable comes first
+
+
+def _requirement(step: ActionStep, files: list[str]) -> str:
     """Return the shell word that names uv and its version for pip."""
-    files = [file for key in _FILE_INPUTS if (file := step.text(key))]
     version = re.sub(r"\.x$", ".*", step.text("version")) or _version_in_files(step, files)
     if version in {"", "latest"}:
         return "uv"
@@ -78,6 +94,8 @@ def _version_in_files(step: ActionStep, files: list[str]) -> str:
             # Other tools have a key `required-version` too, so look only at uv's table of pyproject.toml.
             table = text if file.endswith("uv.toml") else text.partition("[tool.uv]")[2].partition("\n[")[0]
             found = _REQUIRED_VERSION.search(table)
+        elif file.endswith("uv.lock"):
+            found = _LOCKED_VERSION.search(text)
         else:
             found = _LISTED_VERSION.search(text)
         if found:

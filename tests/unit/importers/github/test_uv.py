@@ -46,6 +46,7 @@ def test_an_environment_is_activated_as_by_that_version(
         ("uv-file: a/uv.toml", {"a/uv.toml": 'required-version = ">=0.9, <0.10"'}, "'uv>=0.9, <0.10'"),
         ("", {"pyproject.toml": "[tool.ruff]\nrequired-version = '1'\n[tool.uv]\nrequired-version = '2'"}, "uv==2"),
         ("", {"pyproject.toml": "[tool.uv]\n[tool.ruff]\nrequired-version = '1'"}, "uv"),
+        ("version-file: uv.lock", {"uv.lock": 'name = "a"\nversion = "1"\nname = "uv"\nversion = "2"'}, "uv==2"),
         ("version-file: missing.txt", {}, "uv"),
     ],
 )
@@ -53,3 +54,17 @@ def test_the_version_of_uv_comes_from_the_step_or_its_file(
     inputs: str, files: dict[str, str], requirement: str
 ) -> None:
     assert script_of("v7", inputs, files).strip() == f"pip install {requirement}"
+
+
+@pytest.mark.parametrize(
+    ("version", "inputs", "line", "python"),
+    [
+        ("v10", "", "python 3.11.9 # why", "${UV_PYTHON:-3.11.9}"),
+        ("v10", PYTHON, "python 3.11.9", "3.10"),
+        ("v10", "", "python 3.11 3.12", ""),
+        ("v9", "", "python 3.11.9", ""),
+    ],
+)
+def test_a_version_file_selects_python_too(version: str, inputs: str, line: str, python: str) -> None:
+    script = script_of(version, f"version-file: .tool-versions, {inputs}", {".tool-versions": f"uv 0.9.1\n{line}\n"})
+    assert script.partition('export UV_PYTHON="')[2].partition('"')[0] == python

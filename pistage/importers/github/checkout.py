@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
 from pistage.core.values.nodes import MapNode, Node
-from pistage.importers.conversion import Draft, FileReader, NotConvertedError
+from pistage.importers.conversion import Draft, FileReader, NotConvertedError, as_mapping
 from pistage.importers.github.drafts import ActionStep, JobDraft
 
 #: Patterns for the expressions that name the run's own commit or ref, and its own repository.
@@ -90,6 +91,16 @@ def is_checkout_with_path(node: Node) -> bool:
         return False
     is_checkout = getattr(node.get("uses"), "text", "").lower().startswith("actions/checkout@")
     return is_checkout and not _WORKSPACE.fullmatch(getattr(inputs.get("path"), "text", ""))
+
+
+def with_checkout_paths(read: FileReader, steps: Iterable[Node]) -> FileReader:
+    """Return a reader that also finds the run's own files below each fixed `path` to which `steps` check them out."""
+    for step in filter(is_checkout_with_path, steps):
+        inputs = as_mapping(as_mapping(step).get("with"))
+        path, repository, ref = (getattr(inputs.get(key), "text", "").strip() for key in ("path", "repository", "ref"))
+        if "${{" not in path and _is_own(repository, _OWN_REPOSITORY) and _is_own(ref, _OWN_REF):
+            read = partial(_read_below, posixpath.normpath(path), read)
+    return read
 
 
 def _take_workspace(step: ActionStep) -> str:

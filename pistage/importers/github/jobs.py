@@ -42,6 +42,7 @@ from pistage.importers.github.calls import (
     todos_in,
     uploads_of,
 )
+from pistage.importers.github.checkout import with_checkout_paths
 from pistage.importers.github.contexts import EVENT_NAMES, WorkflowContexts
 from pistage.importers.github.drafts import JobDraft, UploadedArtifact
 from pistage.importers.github.expressions import ExpressionScope, Term, VariesError, planned_condition
@@ -228,7 +229,9 @@ class WorkflowJobs(Mutable):
         condition = job.condition
         filters: dict[str, Draft] = {}  # `gate_steps` fills this with the value of `changed` for each filter
         enclosing_actions = ()  # these steps belong to the job itself, and not to a composite action
-        node = inlined_job(job.node, partial(composite_steps, self.conversion, enclosing_actions))
+        with self.conversion.keeping_reader():
+            self.conversion.read = with_checkout_paths(self.conversion.read, as_items(job.node.get("steps")))
+            node = inlined_job(job.node, partial(composite_steps, self.conversion, enclosing_actions))
         node = inlined_job(node, partial(gate_steps, self.conversion, as_texts(node.get("needs")), filters))
         defaults = self.defaults | defaults_in(as_mapping(node.get("defaults")))
         node = with_outcomes(node, defaults.get("shell", ""))  # makes `steps.ID.outcome` read an output of that step

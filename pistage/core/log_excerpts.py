@@ -18,6 +18,8 @@ _ERROR_LINES: Final = 5
 _ERROR_DISTANCE_MAX: Final = 300  # an error that is more lines before the end has rarely caused the failure
 _LINE_CHARS_MAX: Final = 300
 _GAP: Final = "…"
+#: What Turborepo (`web:test: `), pnpm (`apps/web test: `), Compose (`web-1  | `) and pytest-xdist put before a line.
+_PREFIX: Final = re.compile(r"^(?:[\w@/.-]+[: ]test[\w:-]*: |[\w.-]+-\d+ +\| |\[gw\d+\] \[ *\d+%\] )")
 #: How test runners mark a failed test.
 _FAILED_TEST: Final = re.compile(
     r"""
@@ -65,11 +67,12 @@ def relevant_lines(log: Iterable[str]) -> list[str]:
     """
     final = map(_final_text, log)
     lines = [truncate_end(line, _LINE_CHARS_MAX) for line in final if line and not _MARKER.match(line.lstrip())]
-    candidates = _without_passed_tests(lines)
+    bare = [_PREFIX.sub("", line) for line in lines]
+    candidates = _without_passed_tests(bare)
     tail = candidates[-_LAST_LINES:]
     earlier = candidates[:-_LAST_LINES]
     errors = [index for index in earlier[_LAST_LINES - _ERROR_DISTANCE_MAX :] if _ERROR.search(lines[index])]
-    failed_tests = set(_around_failed_tests(lines, earlier)).intersection(candidates)
+    failed_tests = set(_around_failed_tests(bare, earlier)).intersection(candidates)
     return _with_gaps(lines, sorted({*failed_tests, *errors[:_ERROR_LINES], *tail}))
 
 

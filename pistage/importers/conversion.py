@@ -102,6 +102,7 @@ class Conversion(Mutable, kw_only=False):
     secrets: dict[str, None] = field(default_factory=dict)
     work: int = 0  # the units spent so far; see `_WORK_MAX`
     variables: dict[str, None] = field(default_factory=dict)  # the variables that the user may have to set
+    environments: dict[str, None] = field(default_factory=dict)  # an ordered set of those that the file deploys to
     is_dropped: bool = False  # the whole file has no use here, and a remark says why
     has_idle_jobs: bool = False  # a job has work, but no agent or event for it
     is_only_called: bool = False  # the file is converted with each of its callers instead
@@ -138,6 +139,7 @@ class Conversion(Mutable, kw_only=False):
 
     def note_environment(self, at: SourcePosition, name: str, provider: str) -> None:
         """Remark that an environment's protection rules are not imported, and say how to set them."""
+        self.environments[shortened(name)] = None
         word = name if re.fullmatch(r"\w[\w./-]{0,99}", name) else "NAME"
         self.change(
             at,

@@ -53,8 +53,8 @@ class ImportedFile(Frozen):
     `text` is empty if nothing was generated: either the whole file was dropped, or it is a workflow that only runs when
     another one calls it (`is_only_called`).
 
-    The other fields say what the user must provide: `secrets`, values for `variables`, replacements for `actions`, and
-    agents that have the settings `permissions`.
+    The other fields say what the user must provide: `secrets`, values for `variables`, replacements for `actions`,
+    agents that have the settings `permissions`, and protection rules for `environments`.
     """
 
     name: str
@@ -64,6 +64,7 @@ class ImportedFile(Frozen):
     variables: tuple[str, ...] = ()
     actions: tuple[str, ...] = ()
     permissions: tuple[str, ...] = ()
+    environments: tuple[str, ...] = ()
     source: str = ""
     is_only_called: bool = False
 
@@ -215,6 +216,7 @@ def _write_file(
         secrets=tuple(conversion.secrets),
         variables=tuple(conversion.variables),
         permissions=_agent_permissions(draft),
+        environments=tuple(conversion.environments),
     )
 
 

@@ -45,6 +45,7 @@ _TO_PROVIDE: Final = {
     "secrets": "secrets to set",
     "variables": "variables to check",
     "permissions": "agent settings to turn on",
+    "environments": "environments whose protection rules were not imported",
 }
 
 

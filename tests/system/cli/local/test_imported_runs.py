@@ -128,6 +128,12 @@ def test_import_ends_with_what_is_left_by_file(call: Call) -> None:
     ]
 
 
+def test_import_lists_the_environments_that_lost_their_rules(call: Call) -> None:
+    Path(".gitlab-ci.yml").write_text("a: {image: i, script: x, environment: production}")
+    left = call("import")[1].partition("What is left:\n")[2]
+    assert "    environments whose protection rules were not imported: production\n" in left
+
+
 def test_imported_crontab_line_behaves_as_in_cron(call: Call) -> None:
     Path("mine").write_text(CRONTAB)
     Path("system").write_text("@daily nobody-else true\n")

@@ -117,7 +117,7 @@ async def test_untrusted_runs_contribute_no_text(tmp_path: Path) -> None:
     async with a_scene(tmp_path) as scene:
         await scene.forge.open_pull_request(PATH, "topic", is_fork=True)
         await scene.finish({})
-        files = {FILE: "name: evil\n" + CI.replace("unit", "evil") + "evil: 1\n", ".pistage/evil.yaml": "evil: ["}
+        files = {FILE: "name: evil\n" + CI.replace("unit", "evil") + "x-evil: 1\n", ".pistage/evil.yaml": "evil: ["}
         commit = await scene.forge.update_pull_request(PATH, 1, files)
         await scene.finish(FAILED | covering(66.6) | {"failures": [dict.fromkeys(("name", "file"), "evil")]}, "evil")
         await until(lambda: scene.rows("SELECT 1 FROM test_report WHERE summary LIKE '%evil%'"), 60)

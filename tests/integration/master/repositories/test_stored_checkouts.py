@@ -18,6 +18,7 @@ from pistage.wire.stored_files import UploadRequest, pack_fields
 from tests.support.git.watched import Watched, a_watched
 from tests.support.master.fakes import Api, FakeAgent, an_agent
 from tests.support.master.files.bundles import store_bundle
+from tests.support.master.history import compact_history
 from tests.support.master.join_tokens import a_line, connected, join, shown
 
 HEAD = "on: push\nimage: alpine\ntasks:\n"
@@ -162,6 +163,7 @@ async def test_only_a_rollback_and_its_retry_get_the_image_digests_of_their_rele
         await deploy("2")
         await retry()
         assert await deploy("2") == {}
+        assert await compact_history(ci.watched.api.master.context.replica) == 3
         await ci.roll_back()
         assert await deploy("3", exit_code=1) == {"alpine": f"sha256:{'1' * 64}"}
         await retry()

@@ -19,7 +19,7 @@ from tests.support.core.definition.commits import a_commit, plan_at
 #: Assignment fields that are in the reuse key or invisible to steps. Every new field must be classified here.
 COVERED = "task matrix files attempt_id cluster_id networks volumes masks registries keeps_service_logs shows_pulls"
 COVERED += " records_images layer_cache image_owner stores_checkout_as stored_checkout"
-COVERED += " stores_images stores_layers needs_runnable_image used_volumes is_probe"
+COVERED += " stores_images stores_layers needs_runnable_image used_volumes is_probe earlier_digests"
 COVERED += " rerun"  # agents ignore it
 
 

@@ -41,6 +41,7 @@ EXEMPT = {
         history.runs_to_compact trace.attempts trace.events_after trace.first_unexported_end trace.last_event
         trace.plan_of_task trace.run_with_tasks trace.steps
     """,
+    "reads the runs that an unfinished run retries, which stay unpacked": "image.digests_of_release",
     "falls back on a column that compaction fills": """
         file.artifact_title run.head run.heads run_list._newest_of
     """,

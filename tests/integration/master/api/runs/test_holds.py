@@ -187,7 +187,8 @@ async def test_hold_requires_the_editor_role_and_a_valid_duration(api: Api) -> N
     for wrong in (limits.HOLD_MAX_S + 1, -1, "30m", True):
         status, said = await api.call("POST", "/api/v1/runs", json={"action": "Hello", "hold_s": wrong})
         assert (status, "hold_s" in said["detail"]) == (422, True)
-    assert (await api.submit(HELLO_YAML + "hold_s: 60\n"))["tasks"][0]["hold_s"] == 0, "no definition can ask for it"
+    status, said = await api.call("POST", "/api/v1/runs", data=HELLO_YAML + "hold_s: 60\n")
+    assert (status, "hold_s" in said["detail"]) == (422, True), "no definition can ask for it"
 
 
 async def test_submission_with_a_hold_creates_a_run_not_a_schedule(api: Api) -> None:

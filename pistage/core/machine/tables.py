@@ -11,7 +11,7 @@ from pistage.errors import Code, PistageError
 
 #: The version of the schema. Raise it with each change of schema.sql that existing states need, and add
 #: `migrations/N.sql`, which migrates a state from version N - 1.
-SCHEMA: Final = 13
+SCHEMA: Final = 14
 _OLDEST: Final = 7  # earlier versions were never released
 
 

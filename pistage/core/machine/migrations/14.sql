@@ -1,0 +1,1 @@
+-- Migrates from schema 13. No table changes, but 0.7.0 must refuse this state: it would ignore the rules in its plans.

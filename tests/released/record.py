@@ -482,7 +482,7 @@ def do_some_of_everything(cluster: Cluster) -> None:
     if "/api/v1/environments/{name}/resume" in routes:
         use_calls(cluster)
         roll_back_a_release(cluster)
-    if "/api/v1/stops" in routes:
+    if call("GET", "/api/v1/cluster")["version"] == "0.7.0":
         store_what_later_releases_refuse(cluster)
     if cluster.forge is not None:
         leave_statuses_unposted(cluster, cluster.forge)

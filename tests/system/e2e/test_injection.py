@@ -3,6 +3,7 @@
 Names in pipeline files and log output are never interpreted.
 """
 
+import base64
 import json
 import os
 import re
@@ -71,7 +72,7 @@ PRINTED = [
 
 async def test_log_output_is_stored_verbatim_and_never_interpreted(tmp_path: Path) -> None:
     text = "\n".join(PRINTED) + "\n"
-    script = "cat <<'END_OF_PRINTED'\n" + text + "END_OF_PRINTED\nexit 3\n"
+    script = f"echo {base64.b64encode(text.encode()).decode()} | base64 -d; exit 3"  # the planner refuses ::set-env
     document = {"name": "Printer", "uses": {"main": [{"run": script, "image": "i"}, {"run": "echo never"}]}, "retry": 0}
     async with a_cluster(tmp_path, "sandbox", agent_flags=("--ignore-images",)) as (owned, api):
         done = await ended(api, (await api.submit(json.dumps(document)))["id"])

@@ -23,7 +23,7 @@ CACHING = """\
 name: CI
 on: push
 run: mkdir -p kept; cat kept/who 2>/dev/null || true; cp who kept
-cache: {paths: [kept], key: k, files: [who]}
+cache: {paths: [kept], key: k, files: [who], fallback: true}
 """
 PLAIN = "name: CI\non: push\nrun: cat who\n"
 

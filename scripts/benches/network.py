@@ -34,7 +34,7 @@ _PAUSE_S = 1.0
 #: Each push changes the lock file, so `build` restores the previous cache and saves a new one.
 _ORDINARY_TASKS = {
     "build": {
-        "cache": {"key": "deps", "files": ["lock"], "paths": ["deps"]},
+        "cache": {"key": "deps", "files": ["lock"], "paths": ["deps"], "fallback": True},
         "run": "mkdir -p deps dist; cp lock deps/; head -c 200000 /dev/urandom >dist/app",
         "artifacts": {"dist": "dist/"},
     },

@@ -185,7 +185,11 @@ class StepCaches:
         Unless this attempt has saved the cache, its files become older than the attempt.
         """
         only = await self._paths_beside_inputs(bundle, cached)
-        put = partial(self._transfers.put, bundle, cached, placed=cached.path_in_step, is_kept=True, only=only)
+
+        async def put(before_s: int | None = None) -> StoredBundle:
+            placed = cached.path_in_step
+            return await self._transfers.put(bundle, cached, placed=placed, is_kept=True, only=only, before_s=before_s)
+
         if any(saved.bundle == bundle for saved in self._stored_by_attempt()):
             return await put()
         # Restored files are dated before the second in which the attempt was accepted. That makes them older than the

@@ -79,7 +79,7 @@ class Runner:
             "name": "a",
             "workspace": "shared",
             "retry": 0,
-            "env": env,
+            "env": {name: value.replace("$", "{{ '$' }}") for name, value in env.items()},
             "networks": {self.network: {"external": True}},
             "uses": {"main": {"networks": [self.network], "steps": listed}},
         }

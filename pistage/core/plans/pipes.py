@@ -226,7 +226,7 @@ class _Parser:
     def _reader_at_start(self) -> EarlyReader | None:
         """Return the early reader with which the next group starts, unless a later command may read the rest."""
         inside = dropwhile(lambda token: token.raw == "\n", islice(reversed(self._pending), 1, None))
-        words = []
+        words: list[ShellToken] = []
         for token in inside:
             if token.is_operator and not token.is_redirection:
                 following = next((one.raw for one in chain([token], inside) if one.raw not in _SEPARATORS), "")

@@ -69,7 +69,7 @@ async def test_run_page_shows_artifacts_and_test_results(cluster: Served, page: 
 
 
 async def test_truncated_report_is_not_shown_as_a_success(cluster: Served, page: Page) -> None:
-    text = """{name: Cut, reports: {junit: a.xml}, run: "echo '<testsuite><testcase/><testca' >a.xml"}"""
+    text = """{name: Cut, retry: 0, reports: {junit: a.xml}, run: "echo '<testsuite><testcase/><testca' >a.xml"}"""
     await page.goto(f"/runs/{(await cluster.ended(text))['id']}?view=tests")
     tests = page.locator(".report")
     for said in ("incomplete", "1 passed", "is truncated at line 1"):

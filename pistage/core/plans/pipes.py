@@ -20,6 +20,8 @@ _MAY_MATTER: Final = re.compile(r"\||pipefail|\b(?:source|eval)\s|(?<![\w./])\.\
 _LIST_ENDS: Final = frozenset({")", "}", ";;", ";&", ";;&", "then", "elif", "else", "fi", "do", "done", "esac", ""})
 _SEPARATORS: Final = frozenset({";", "&", "\n"})
 _ASSIGNMENT: Final = re.compile(r"\w+(?:\[[^]]*\])?\+?=")
+_STATUS: Final = re.compile(r"\$\?")
+_STATUS_OF_SIGPIPE: Final = re.compile(r"\b141\b")
 #: Commands that run their arguments as a command.
 _WRAPPERS: Final = frozenset({"command", "exec", "env", "sudo", "busybox", "time"})
 #: What else may precede a program: wrappers that have arguments, as in `timeout 5`, and the options of any wrapper.
@@ -102,7 +104,7 @@ class _Parser:
         last = None
         self._skip(_SEPARATORS)
         while self._next not in _LIST_ENDS:
-            if last and self._next_command_has("$?") and not self._next_command_has("141"):
+            if last and self._next_command_has(_STATUS) and not self._expects_sigpipe():
                 self._decides(last)
             passed_on = last if self._next == "return" and not self._has_argument() else None
             last = self._and_or() or passed_on
@@ -116,7 +118,7 @@ class _Parser:
             operator = self._take()
             self._skip({"\n"})
             # `|| true` discards the status, and `|| [ $? = 141 ]` expects SIGPIPE.
-            if last and not (operator == "||" and (self._next in {"true", ":"} or self._next_command_has("141"))):
+            if last and not (operator == "||" and (self._next in {"true", ":"} or self._expects_sigpipe())):
                 self._decides(last)
             last = self._pipeline()
         return last
@@ -262,11 +264,14 @@ class _Parser:
     def _next(self) -> str:
         return self._pending[-1].raw if self._pending else ""
 
-    def _next_command_has(self, text: str) -> bool:
+    def _expects_sigpipe(self) -> bool:
+        return self._next_command_has(_STATUS) and self._next_command_has(_STATUS_OF_SIGPIPE)
+
+    def _next_command_has(self, pattern: re.Pattern[str]) -> bool:
         for token in reversed(self._pending):
             if token.is_operator:
                 break
-            if text in token.raw:
+            if pattern.search(token.raw):
                 return True
         return False
 

@@ -9,6 +9,9 @@ from tests.support.cases import each
 
 IN_CONDITION = (
     "a | { grep -q x; } && b",
+    "a | grep -q x || ssh 10.0.0.141 restart",
+    "a | grep -q x || kill 1410",
+    "a | grep -q x; report $? build-1412",
     "a | (head -n 1) || b",
     "f() {\n  grep -q x\n}\nif a | f; then b; fi",
     "f() { a | grep -q x; return; }; f || b",

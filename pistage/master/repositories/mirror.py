@@ -18,6 +18,7 @@ from pistage.core import limits
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, check_file_limits, unreadable
 from pistage.errors import Code, PistageError
 from pistage.file_status import exists
+from pistage.git.history import as_lines
 from pistage.git.program import GitError, run_git
 from pistage.master.repositories.mirror_space import MirrorSpace
 from pistage.value import Frozen
@@ -162,7 +163,7 @@ class MasterMirror:
 
     async def merge_base_of_unpushed(self, commit: str, ancestors: Sequence[str]) -> str:
         """Like `merge_base`, for a commit of which the mirror may have only some of the `ancestors`."""
-        asked = "".join(f"{one}\n" for one in ancestors).encode()
+        asked = as_lines(ancestors)
         found = (await self._git("cat-file", "--batch-check=%(objectname) %(objecttype)", stdin=asked)).decode()
         known = [line.removesuffix(" commit") for line in found.splitlines() if line.endswith(" commit")]
         # With several commits, Git takes the merge base of the first one and a merge of the others.

@@ -67,14 +67,16 @@ def is_quoted(tree: nodes.Node) -> bool:
 
 def has_shell_filter(tree: nodes.Node) -> bool:
     """Return whether an expression uses a filter that says how a shell is to read a value."""
-    filters = (node for node in (tree, *tree.find_all(nodes.Filter)) if isinstance(node, nodes.Filter))
-    return any(node.name == "raw" or node.name in _QUOTING_FILTERS for node in filters)
+    return any(node.name == "raw" or node.name in _QUOTING_FILTERS for node in _filters_in(tree))
 
 
 def raw_names(tree: nodes.Node) -> set[str]:
     """Return the names whose values pass through the filter `raw` in an expression."""
-    filters = (node for node in (tree, *tree.find_all(nodes.Filter)) if isinstance(node, nodes.Filter))
-    return {path[0] for node in filters if node.name == "raw" for path in paths_in_result(node)}
+    return {path[0] for node in _filters_in(tree) if node.name == "raw" for path in paths_in_result(node)}
+
+
+def _filters_in(tree: nodes.Node) -> list[nodes.Filter]:
+    return [node for node in (tree, *tree.find_all(nodes.Filter)) if isinstance(node, nodes.Filter)]
 
 
 def unquoted_operands(tree: nodes.Node) -> list[nodes.Node]:

@@ -95,7 +95,7 @@ async def test_logs_that_fill_the_master_disk_fail_the_step(tmp_path: Path, engi
     with a_small_disk(tmp_path / "master", "64m"):
         flags = {"master_flags": ("--disk-free-min", "16Mi"), "agent_flags": ("--output-wait", "2s")}
         async with a_cluster(tmp_path, **flags) as (_, api):  # type: ignore[arg-type]
-            done = await fail(api, a_definition("yes $(printf %01000d 0) | head -c 90000000"))
+            done = await fail(api, a_definition("{ yes $(printf %01000d 0) || :; } | head -c 90000000"))
             assert "disk is full" in done["reason"]
             status, refused = await api.call("POST", "/api/v1/runs", data=a_definition("true"))
             assert (status, refused["code"]) == (507, "storage")

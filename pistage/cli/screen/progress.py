@@ -356,7 +356,7 @@ def format_background_wait(background_steps: Sequence[str]) -> str:
     return f"waits for {names}, which {'runs' if len(background_steps) == 1 else 'run'} in the background (`async`)"
 
 
-def format_cleanup(run: Run, task: str | None = None, *, ending: str = "cancel again to stop the cleanup too") -> str:
+def format_cleanup(run: Run, task: str | None = None, *, ending: str = "cancel --now stops the cleanup") -> str:
     """Describe which tasks of a cancelled run may still be cleaning up, and for how much longer.
 
     With `task`, consider only that task. Return "" if no cleanup time is left.

@@ -146,18 +146,16 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
     help="""Cancel a run or one of its tasks. Tasks that depend on a cancelled task are skipped.
 
     A task becomes `cancelled` once its processes have exited. Steps and tasks that run `always` then have up to five
-    minutes to clean up. A second cancel stops them too.
+    minutes to clean up. Only `--now` stops them.
     """,
 )
 @click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
-@click.option("--now", "is_now", is_flag=True, help="Skip the cleanup.")
+@click.option("--now", "is_now", is_flag=True, help="Skip the cleanup, or stop it if it has begun.")
 @stdio.format_option()
 @connected()
 async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None:
     run, task_name = await references.find_task(client, what)  # `task_name` is None if the whole run is cancelled
-    task = next((one for one in run["tasks"] if one["name"] == task_name), None)
-    is_second_cancel = run.get("is_cancelling") if task is None else task.get("cancel_reason") is not None
-    cancelled = await client.cancel_run(run["id"], task=task_name, is_now=is_now or bool(is_second_cancel))
+    cancelled = await client.cancel_run(run["id"], task=task_name, is_now=is_now)
     state = cancelled["state"]
     title = references.title_of(cancelled)
     if task_name is not None:

@@ -197,7 +197,7 @@ def test_one_task_is_cancelled_by_its_name(
 
 
 @pytest.mark.parametrize("how", ["first", "--now", "again"])
-def test_second_cancel_also_stops_cleanup_steps(
+def test_only_now_stops_cleanup_steps(
     pistage: Pistage,
     master: SteeredMaster,
     capsys: pytest.CaptureFixture[str],
@@ -209,8 +209,10 @@ def test_second_cancel_also_stops_cleanup_steps(
     whole = SteeredMaster.run
     monkeypatch.setattr(SteeredMaster, "run", lambda self: whole(self) | told)
     assert pistage("cancel", "demo#1", *(["--now"] if how == "--now" else [])) == 0
-    assert master.asked_for[-1] == ("/runs/01hq/cancel", "" if how == "first" else "now=1")
-    assert "is being cancelled; tidy may clean up for " in capsys.readouterr().err
+    assert master.asked_for[-1] == ("/runs/01hq/cancel", "now=1" if how == "--now" else "")
+    message = capsys.readouterr().err
+    assert "is being cancelled; tidy may clean up for " in message
+    assert "cancel --now stops the cleanup" in message
 
 
 def test_cleanup_is_not_mentioned_after_its_deadline() -> None:

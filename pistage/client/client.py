@@ -359,9 +359,9 @@ class Client(
         """Download an artifact into the directory `into`, never writing outside it. Resumes after connection errors."""
         return await artifacts.save_artifact(self._transport, API + _artifact_path(run, task, name), into)
 
-    async def remove_artifact(self, run: str, task: str, name: str) -> None:
-        """Delete an artifact."""
-        await self._delete(_artifact_path(run, task, name))
+    async def remove_artifact(self, run: str, task: str, name: str, *, is_for_all_runs: bool = False) -> None:
+        """Delete an artifact. If other runs share it through a retry or `reuse`, that needs `is_for_all_runs`."""
+        await self._delete(_artifact_path(run, task, name), {"all_runs": "1"} if is_for_all_runs else None)
 
     async def fetch_caches(
         self,

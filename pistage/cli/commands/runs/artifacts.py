@@ -98,9 +98,17 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
 @artifact_verb.command("rm", help="Delete an artifact before it expires.")
 @click.argument("run", shell_complete=completion.complete_run)
 @click.argument("artifact", metavar="TASK/NAME")
+@click.option(
+    "--all-runs",
+    "is_for_all_runs",
+    is_flag=True,
+    help="Delete it from the runs that share it through a retry or `reuse` too. Otherwise a shared artifact is kept.",
+)
 @stdio.result_option
 @connected()
-async def remove_artifacts(client: Client, *, run: str, artifact: str, fmt: str = "table") -> None:
+async def remove_artifacts(
+    client: Client, *, run: str, artifact: str, is_for_all_runs: bool = False, fmt: str = "table"
+) -> None:
     task, _, name = artifact.rpartition("/")
     # Stored checkouts and built images are not listed as artifacts, but a report of lost files may name one to remove.
     is_unlisted = task and name.startswith((STORED_CHECKOUT, IMAGE_ARTIFACT))
@@ -109,7 +117,7 @@ async def remove_artifacts(client: Client, *, run: str, artifact: str, fmt: str 
         raise PistageError(
             Code.CONFLICT, f"{artifact!r} matches several artifacts", hint=f"use one of {_titles(found)}"
         )
-    await client.remove_artifact(run, found[0]["task"], found[0]["name"])
+    await client.remove_artifact(run, found[0]["task"], found[0]["name"], is_for_all_runs=is_for_all_runs)
     stdio.print_message(f"{_title(found[0])}: removed")
     stdio.print_result({"removed": [_title(found[0])]}, fmt=fmt)
 

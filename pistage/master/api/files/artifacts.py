@@ -37,6 +37,7 @@ from pistage.master.web.permissions import Permission
 from pistage.wire.bundles import BundleEntry, FileKind
 
 ENTRIES_MAX: Final = 10_000  # per response
+_SHARING_RUNS_NAMED_MAX: Final = 5
 _KINDS: Final = ("file", "directory", "link")  # indexed by `FileKind`
 _SLASHES: Final = 8  # number of slashes before PATH in /api/v1/runs/ID/artifacts/TASK/NAME/PATH
 _BEFORE_FIRST_ARTIFACT: Final = (-1, "")  # a task position and a name that sort before those of every artifact
@@ -142,15 +143,20 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
             return web.Response(status=304, headers={"ETag": headers["ETag"]})
         return await send_part(request, self.files.reader, root, (found.offset, found.entry.size), headers)
 
-    @Route("DELETE", "/api/v1/runs/{id}/artifacts/{task}/{artifact}", Permission.EDITOR, By.LEADER, answers={204: None})
-    @summary("Remove an artifact.")
+    @Route(
+        "DELETE",
+        "/api/v1/runs/{id}/artifacts/{task}/{artifact}",
+        Permission.EDITOR,
+        By.LEADER,
+        query="all_runs",
+        answers={204: None},
+    )
+    @summary("""Remove an artifact. If other runs share it through a retry or `reuse`, that needs ?all_runs=1, and
+    removes it from them too.""")
     async def remove(self, request: web.Request) -> web.Response:
         artifact = await self._artifact_in(request)
-        if artifact.reused_from is not None:
-            run, name = map(shlex.quote, [artifact.reused_from, f"{artifact.task}/{artifact.name}"])
-            message = f"this run only reuses the artifact of {artifact.reused_from}, as other runs may"
-            hint = f"remove it for all of them: pistage artifact rm {run} {name}"
-            raise PistageError(Code.CONFLICT, message, hint=hint)
+        if not http.is_set(request, "all_runs"):
+            await self._refuse_if_shared(request, artifact)
         key = ArtifactKey(run_id=artifact.run_id, position=artifact.position, name=artifact.name)
         reason = f"it was removed by {self.callers.owner_of(request)}"
         await self.replica.propose(RemoveArtifacts(keys=(key,), reason=reason))
@@ -171,6 +177,19 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
         if self.replica.command_version >= versions.BOUND_TICKETS_SINCE:
             holder = holder_of(self.callers.caller_of(request), self.callers.project_of(request))
         return preview_path(self.tickets, artifact.bundle, path, holder)
+
+    async def _refuse_if_shared(self, request: web.Request, artifact: StoredArtifact) -> None:
+        async with self.replica.reader.snapshot() as snapshot:
+            run_id = await self.callers.run_of(request, snapshot)
+            others = await artifact_queries.other_runs_with(snapshot, artifact, run_id, _SHARING_RUNS_NAMED_MAX + 1)
+        if others:
+            names = ", ".join(others[:_SHARING_RUNS_NAMED_MAX])
+            more = " and others" if len(others) > _SHARING_RUNS_NAMED_MAX else ""
+            command = shlex.join(
+                ["pistage", "artifact", "rm", "--all-runs", run_id, f"{artifact.task}/{artifact.name}"]
+            )
+            message = f"this run shares the artifact with {names}{more}, which would lose it too"
+            raise PistageError(Code.CONFLICT, message, hint=f"to remove it from all of them: {command}")
 
     async def _artifact_in(self, request: web.Request) -> StoredArtifact:
         task = request.match_info["task"]

@@ -34,7 +34,6 @@ class StoredArtifact(Frozen):
     size: int
     at: int
     kept_until: int | None
-    reused_from: str | None = None  # name and number of the original run, if the result was reused
 
 
 # A task may have its result from an earlier run, because a retry kept it or because it was reused. Its artifacts and
@@ -42,8 +41,7 @@ class StoredArtifact(Frozen):
 # `kept_from` is the earlier run in both cases, and `kept_position` is set only for a reused result.
 _SELECT: Final = f"""
 SELECT artifact.run_id, artifact.position, task.name AS task, task.position AS task_position, artifact.name,
-  artifact.bundle, artifact.files, artifact.size, artifact.at, artifact.kept_until,
-  (SELECT name || '#' || number FROM run WHERE id = task.kept_from AND task.kept_position IS NOT NULL) AS reused_from
+  artifact.bundle, artifact.files, artifact.size, artifact.at, artifact.kept_until
 FROM task JOIN artifact
   ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
 """
@@ -53,6 +51,12 @@ _PAGE: Final = f"""
 ORDER BY task.position, artifact.name LIMIT ?
 """
 _ONE: Final = f"{_SELECT} WHERE task.run_id = ? AND task.name = ? AND artifact.name = ?"
+# ?1 and ?2 are the run and the position under which an artifact is stored, ?3 is a run to leave out, and ?4 the limit.
+_OTHER_RUNS: Final = """
+SELECT name || '#' || number FROM run WHERE id != ?3 AND id IN (
+  SELECT ?1 UNION SELECT run_id FROM kept_task WHERE kept_from = ?1 AND COALESCE(kept_position, position) = ?2)
+ORDER BY id LIMIT ?4
+"""
 _WITH_BUNDLE: Final = "SELECT run_id, position, name FROM artifact WHERE bundle = ? ORDER BY run_id, position, name"
 _HAS_BUNDLE: Final = """
 SELECT 1 FROM artifact JOIN run ON run.id = artifact.run_id
@@ -80,6 +84,11 @@ async def with_bundle(snapshot: Snapshot, bundle: str) -> list[ArtifactKey]:
     """Return the artifacts whose set of files has the digest `bundle`."""
     rows = await snapshot.rows(_WITH_BUNDLE, (bundle,))
     return [ArtifactKey(run_id=row["run_id"], position=row["position"], name=row["name"]) for row in rows]
+
+
+async def other_runs_with(snapshot: Snapshot, stored: StoredArtifact, run_id: str, limit: int) -> list[str]:
+    """Return the titles of the runs besides `run_id` that have stored an artifact, or have kept or reused its task."""
+    return [title for (title,) in await snapshot.rows(_OTHER_RUNS, (stored.run_id, stored.position, run_id, limit))]
 
 
 async def has_bundle(snapshot: Snapshot, bundle: str, project: str | None) -> bool:

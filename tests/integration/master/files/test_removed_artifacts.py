@@ -46,8 +46,38 @@ async def end(agent: FakeAgent, assign: wire.Assign, *, exit_code: int = 0) -> N
     await agent.finish(assign, exit_code=exit_code)
 
 
-async def remove(api: Api, run: dict[str, Any], task: str) -> None:
-    assert (await api.call("DELETE", f"/api/v1/runs/{run['id']}/artifacts/{task}/site"))[0] == 204
+async def remove(api: Api, run: dict[str, Any], task: str, query: str = "") -> None:
+    assert (await api.call("DELETE", f"/api/v1/runs/{run['id']}/artifacts/{task}/site{query}"))[0] == 204
+
+
+async def tasks_with_artifacts(api: Api, *runs: dict[str, Any]) -> list[list[str]]:
+    pages = [(await api.call("GET", f"/api/v1/runs/{run['id']}/artifacts"))[1] for run in runs]
+    return [[one["task"] for one in page["items"]] for page in pages]
+
+
+async def test_artifact_that_a_retry_shares_is_removed_only_for_all_runs(cluster: Cluster) -> None:
+    api, agent = cluster
+    first = await api.submit(SITE % ("matrix: {os: [a, b]},", "success"))
+    for assign in (await next_tasks(agent, 3)).values():
+        await end(agent, assign)
+    await end(agent, await agent.receive(wire.Assign), exit_code=1)
+    await api.ended(first["id"])
+    await remove(api, first, "build:b")  # so that the retry stores its own
+    _, retry = await api.call("POST", f"/api/v1/runs/{first['id']}/retry", json={"failed": True})
+    await end(agent, (await next_tasks(agent, 1))["build:b"])
+    await end(agent, (await next_tasks(agent, 1))["deploy"])
+    await api.ended(retry["id"])
+    for run, other in ((retry, "Site#1"), (first, "Site#2")):
+        status, refusal = await api.call("DELETE", f"/api/v1/runs/{run['id']}/artifacts/build:a/site")
+        assert (status, refusal["detail"]) == (
+            409,
+            f"this run shares the artifact with {other}, which would lose it too",
+        )
+        assert refusal["hint"].endswith(f"pistage artifact rm --all-runs {run['id']} build:a/site")
+    await remove(api, retry, "build:b")
+    assert await tasks_with_artifacts(api, first, retry) == [["build:a"], ["build:a"]]
+    await remove(api, retry, "build:a", "?all_runs=1")
+    assert await tasks_with_artifacts(api, first, retry) == [[], []]
 
 
 @pytest.mark.parametrize(("matrix", "legs"), [("", ["build"]), ("matrix: {os: [a, b]},", ["build:a", "build:b"])])
@@ -65,7 +95,7 @@ async def test_retry_reruns_only_tasks_whose_artifacts_were_removed(
     _, second = await api.call("POST", f"/api/v1/runs/{first['id']}/retry", json=how)
     await end(agent, (await next_tasks(agent, 1))["deploy"], exit_code=1)
     await api.ended(second["id"])
-    await remove(api, first, legs[-1])
+    await remove(api, first, legs[-1], "?all_runs=1")
     _, third = await api.call("POST", f"/api/v1/runs/{second['id']}/retry", json=how)
     assert {task["name"] for task in third["tasks"] if task["kept_from"]} == {"other", *legs[:-1]}
     await end(agent, (await next_tasks(agent, 1))[legs[-1]])

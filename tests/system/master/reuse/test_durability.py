@@ -110,8 +110,9 @@ async def test_a_result_whose_files_are_removed_or_lost_is_a_miss(tmp_path: Path
     async with a_cluster(tmp_path) as api:
         first, hit = await run(api, BUILD), await run(api, BUILD)
         status, said = await api.call("DELETE", f"{hit.path}/artifacts/main/bin")
-        assert (status, "artifact rm 'Build#1' main/bin" in said["hint"]) == (409, True)
-        await api.call("DELETE", f"{first.path}/artifacts/main/bin")
+        assert (status, "Build#1" in said["detail"], "artifact rm --all-runs" in said["hint"]) == (409, True, True)
+        assert (await api.call("DELETE", f"{first.path}/artifacts/main/bin"))[0] == 409
+        await api.call("DELETE", f"{first.path}/artifacts/main/bin?all_runs=1")
         assert await results(api) == []
         again = await run(api, BUILD)
         assert ("its result was removed" in again.miss(), await left_by(again)) == (True, WHOLE)

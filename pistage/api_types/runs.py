@@ -283,9 +283,9 @@ class WithheldWork(TypedDict):
 
     task: str
     # What the work needs, but an untrusted run may not have: secret, id_token, provider_token, publish, deployment,
-    # wait, agent, approval, action or task.
+    # wait, agent, approval, action, call or task.
     need: str
-    name: str  # of the secret, the environment, the action or the other task; otherwise ""
+    name: str  # of the secret, the environment, the action, the called file or the other task; otherwise ""
     is_whole: bool  # the whole task is skipped
 
 

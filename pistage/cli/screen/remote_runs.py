@@ -27,6 +27,7 @@ _NEEDS: Final = {
     "agent": "no agent accepts it as untrusted",
     "approval": "needs an approval",
     "action": "uses the action {}",
+    "call": "calls {}, which is not public",
     "task": "needs {}",
 }
 

@@ -20,6 +20,7 @@ const NEEDS = {
   agent: () => 'needs an agent that accepts it in an untrusted run',
   approval: () => 'needs an approval',
   action: (name) => inParts`uses the action ${name}`,
+  call: (name) => inParts`calls ${name}, which is not public`,
   task: (name) => inParts`depends on ${name}`,
 }
 

@@ -25,6 +25,7 @@ class WithheldNeed(StrEnum):
     AGENT = auto()  # an agent that would take the task only in a trusted run
     APPROVAL = auto()
     ACTION = auto()  # a registered action that untrusted runs may not use
+    CALL = auto()  # a file of a repository that is not public
     TASK = auto()  # another task that is skipped for one of these reasons
 
 
@@ -37,7 +38,7 @@ def may_hide_tests(need: str) -> bool:
 
 
 def _is_of_version_9(need: WithheldNeed) -> bool:
-    return need in {WithheldNeed.APPROVAL, WithheldNeed.ACTION}
+    return need in {WithheldNeed.APPROVAL, WithheldNeed.ACTION, WithheldNeed.CALL}
 
 
 class Withheld(Frozen):
@@ -45,7 +46,7 @@ class Withheld(Frozen):
 
     task: str
     need: Annotated[WithheldNeed, Since(9, _is_of_version_9)]
-    name: str = ""  # of the secret, the environment, the action or the other task
+    name: str = ""  # of the secret, the environment, the action, the called file or the other task
     is_whole: bool = False
 
     @property
@@ -69,6 +70,8 @@ class Withheld(Frozen):
                 return "a remote run asks for no approval, unless --only names the task"
             case WithheldNeed.ACTION:
                 return f"a remote run does not use the action '{self.name}'"
+            case WithheldNeed.CALL:
+                return f"a remote run does not read '{self.name}', which is in no public repository"
             case WithheldNeed.TASK:
                 return f"it depends on '{self.name}', which a remote run skips"
             case _:

@@ -52,7 +52,7 @@ from pistage.core.definition import (
 )
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.planner.local_runs import with_only
-from pistage.core.definition.repository.remote_files import CalledCommit
+from pistage.core.definition.repository.remote_files import CalledCommit, ResolvedRef
 from pistage.core.plans.git import GitEvent, GitFacts, RemoteTree, SimulatedEvent
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Mount, Plan
@@ -288,7 +288,7 @@ def _commit_of(tree: WorkingTreeBody | UploadedTreeBody, definition: str | None)
 CheckPaths = Callable[[str, Plan, Mapping[str, tuple[str, ...]]], Awaitable[Plan]]
 #: Takes a project and a submission, and returns the function that fetches a called ref; see `CallResolver`. That
 #: function takes a repository and a ref, and returns the commit, or a message that says why it cannot be called.
-ResolveCalls = Callable[[str, Submission], Callable[[str, str], Awaitable[CalledCommit | str]]]
+ResolveCalls = Callable[[str, Submission], Callable[[str, str], Awaitable[ResolvedRef]]]
 
 
 class Planner:
@@ -514,9 +514,9 @@ class Planner:
         """
         fetch = self._resolve_calls(project, submission) if self._resolve_calls else None
         # By (repository, ref): the commit, or a message that says why it cannot be called.
-        fetched: dict[tuple[str, str], CalledCommit | str] = {}
+        fetched: dict[tuple[str, str], ResolvedRef] = {}
 
-        def commit_of(repository: str, ref: str) -> CalledCommit | str:
+        def commit_of(repository: str, ref: str) -> ResolvedRef:
             if (repository, ref) in fetched:
                 return fetched[repository, ref]
             if len(fetched) >= limits.CALLED_REFS_MAX:

@@ -14,7 +14,7 @@ from contextlib import aclosing
 from typing import Final
 
 from pistage.core.commands import versions
-from pistage.core.definition.repository.remote_files import CalledCommit, is_commit_id
+from pistage.core.definition.repository.remote_files import CalledCommit, ResolvedRef, WithheldCommit, is_commit_id
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts
@@ -56,7 +56,7 @@ class CallResolver:
         self._git = None if submission.commit is None else submission.commit.git
         self._advertisements: dict[str, Advertisement] = {}  # the refs of each repository, by its name
 
-    async def __call__(self, name: str, ref: str) -> CalledCommit | str:
+    async def __call__(self, name: str, ref: str) -> ResolvedRef:
         """Return the commit of a ref of the repository `name`, or the reason for a refusal.
 
         If the submission comes from a client or from the poll of a repository, an outage raises PistageError
@@ -85,7 +85,7 @@ class CallResolver:
             return False
         return not git.is_untrusted  # a fork must not block the poll
 
-    async def _fetch(self, lister: HeadLister, name: str, ref: str) -> CalledCommit | str:
+    async def _fetch(self, lister: HeadLister, name: str, ref: str) -> ResolvedRef:
         """Check that the run may call the repository `name`, and fetch `ref`. A string is the reason for a refusal."""
         context = self._context
         git = self._git
@@ -97,7 +97,7 @@ class CallResolver:
 
         is_private = called is None or not await self._is_public(lister, called)
         if is_private and (project.is_public or await self._is_exposed_by_source(lister, caller)):
-            return _NOT_PUBLIC
+            return WithheldCommit() if self._submission.is_remote else _NOT_PUBLIC
         if called is None:
             return "the project has no such repository; connect it to a server with pistage repo add"
         if called.standing in _REASON_OF_STANDING:

@@ -62,6 +62,7 @@ class PlanningResult(Frozen):
     has_optional_secrets: bool = False  # the plan depends on which secrets exist
     has_unchanged_tasks: bool = False  # `changed` skips tasks
     action_uses: tuple[ActionUse, ...] = ()  # the steps that each `dep` and `call` has become
+    withheld_calls: frozenset[str] = frozenset()  # the called files that a remote run may not read
     forgiven: tuple[Finding, ...] = ()  # the warnings that would be errors if the file or the value were not stored
 
 
@@ -311,5 +312,6 @@ def _result_of(planner: PlanningPass, plan: Plan, draft: Plan) -> PlanningResult
         has_optional_secrets=has_optional_secrets(draft),
         has_unchanged_tasks=planner.renderer.skips_unchanged,
         action_uses=planner.action_uses,
+        withheld_calls=frozenset(planner.library.withheld),
         forgiven=tuple(planner.lint_report.forgiven),
     )

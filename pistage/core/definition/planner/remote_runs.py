@@ -38,8 +38,11 @@ from pistage.core.plans.withheld import Withheld, WithheldNeed, may_hide_tests
 from pistage.value import replace
 
 #: If a task is skipped for one of these causes, the tasks after it are skipped too. They rely on a deployment that has
-#: not happened, as a smoke test does, on the results of runs that were not awaited, or on a person's consent.
-_BLOCKING_NEEDS: Final = frozenset({WithheldNeed.DEPLOYMENT, WithheldNeed.WAIT, WithheldNeed.APPROVAL})
+#: not happened, as a smoke test does, on the results of runs that were not awaited, or on a person's consent. A file
+#: that could not be read may have any of these.
+_BLOCKING_NEEDS: Final = frozenset(
+    {WithheldNeed.DEPLOYMENT, WithheldNeed.WAIT, WithheldNeed.APPROVAL, WithheldNeed.CALL}
+)
 
 
 def for_remote_run(
@@ -55,6 +58,7 @@ def for_remote_run(
     chosen = {find_choice(plan, name).task.name for name in plan.only}
     skipper = _Skipper(secrets, agents, chosen, [use for use in planned.action_uses if use.action in closed])
     plan = replace(plan, tasks=tuple(map(skipper.without_forbidden, plan.tasks)))
+    plan = skipper.without_calls(plan, planned.withheld_calls)
     plan = skipper.without_unaccepted(plan)
     plan = skipper.without_dependents(plan, DataFlow.of(planned.plan))
     skipper.note_pushes(plan)
@@ -146,6 +150,16 @@ class _Skipper:
         if secret == STORED_PROVIDER_TOKEN:
             return Withheld(task=task.name, need=WithheldNeed.PROVIDER_TOKEN)
         return Withheld(task=task.name, need=WithheldNeed.SECRET, name=secret)
+
+    def without_calls(self, plan: Plan, files: Container[str]) -> Plan:
+        """Skip the calls of `files`, which the run may not read."""
+        tasks = []
+        for task in plan.tasks:
+            if task.call is not None and task.call.pipeline in files and task.skip_reason is None:
+                tasks.append(self._skip(task, WithheldNeed.CALL, task.call.pipeline))
+            else:
+                tasks.append(task)
+        return replace(plan, tasks=tuple(tasks))
 
     def without_unaccepted(self, plan: Plan) -> Plan:
         """Skip each task or matrix job that only lacks an agent because the run is untrusted.

@@ -45,8 +45,14 @@ class CalledCommit(Frozen):
     is_private: bool
 
 
-#: Takes a repository and a ref, and returns the commit, or the reason why the run cannot have it.
-CalledCommits = Callable[[str, str], CalledCommit | str]
+class WithheldCommit(Frozen):
+    """Stands for a commit that a remote run may not read, because its repository is not public. The call is skipped."""
+
+
+#: The commit, or the reason why the run is refused.
+ResolvedRef = CalledCommit | WithheldCommit | str
+#: Takes a repository and a ref.
+CalledCommits = Callable[[str, str], ResolvedRef]
 
 
 def is_commit_id(ref: str) -> bool:

@@ -20,7 +20,13 @@ from pistage.core.definition.other_tools.documents import note_resource
 from pistage.core.definition.other_tools.interpolation import check_expressions
 from pistage.core.definition.readers.builds import looks_like_build, names_tags
 from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of, run_name
-from pistage.core.definition.repository.remote_files import CalledCommit, CalledCommits, RemoteFile, is_commit_id
+from pistage.core.definition.repository.remote_files import (
+    CalledCommit,
+    CalledCommits,
+    RemoteFile,
+    WithheldCommit,
+    is_commit_id,
+)
 from pistage.core.definition.source.loading import TreeReader, read_document
 from pistage.core.definition.source.parsing import Definition, parse_pistages, unparsed_json
 from pistage.core.plans.languages import DEFAULTS, Language
@@ -168,6 +174,7 @@ class Library(Mutable, kw_only=False):
     pins: dict[str, Pin] = field(default_factory=dict)
     has_private_files: bool = False  # a remote file was loaded from a private repository
     missing: dict[str, None] = field(default_factory=dict)  # the names that were not found, as an ordered set
+    withheld: set[str] = field(default_factory=set)  # those of them that a remote run may not read
     _definitions: dict[str, Definition | None] = field(default_factory=dict)  # None: it is missing or invalid
     _scheduled_names: set[str] | None = None  # None until `is_scheduled` computes it
     # For each called name, the file of another repository that it means, or None for an action or a local file.
@@ -329,7 +336,9 @@ class Library(Mutable, kw_only=False):
             self.lint_report.files.add(name)
             return self._parse(name, found.files[remote.path], file=remote.path, remote=remote)
         self.missing[dep.text] = None
-        if found is None:
+        if isinstance(found, WithheldCommit):
+            self.withheld.add(dep.text)
+        elif found is None:
             message = f"'{remote.name}' is not read: only a server reads other repositories, when it plans a run"
             hint = "to check that file, run pistage lint in its repository"
             if self.is_strict:

@@ -237,3 +237,22 @@ tasks:
                 return sum("lacks remote runs: upgrade it" in (task["waiting"] or "") for task in tasks) == 4
 
             await until(explained, 30)
+
+
+async def test_call_of_a_repository_that_is_not_public_is_skipped_with_what_follows_it(tmp_path: Path) -> None:
+    text = """\
+name: CI
+on: push
+tasks:
+  test: {run: 'true'}
+  shared: {call: {repository: org/ci, file: lib/build.yaml, ref: v1}}
+  pack: {needs: shared, files: [shared.app], env: {A: '{{ .needs.shared.outputs.tag }}'}, run: 'false'}
+"""
+    async with a_site(tmp_path, PLAIN) as site:
+        clone = Clone(site, tmp_path / "clone")
+        clone.edit({FILE: text})
+        remote = await clone.run(await a_user(site.watched.api, "ada", default="editor"))
+        assert (remote.shown["state"], executed(remote)) == ("succeeded", ["test"])
+        expected = [("shared", "call", "org/ci@v1:lib/build.yaml", True), ("pack", "task", "shared", True)]
+        assert withheld_in(remote) == expected
+        assert withheld_in(await remote.retry()) == expected

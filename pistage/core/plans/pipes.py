@@ -26,6 +26,7 @@ _STATUS_OF_SIGPIPE: Final = re.compile(r"\b141\b")
 _WRAPPERS: Final = frozenset({"command", "exec", "env", "sudo", "busybox", "time"})
 #: What else may precede a program: wrappers that have arguments, as in `timeout 5`, and the options of any wrapper.
 _BEFORE_PROGRAM: Final = re.compile(r"timeout|stdbuf|nice|-.*|[\d.]+[smhd]?")
+_SUCCESSFUL_EXITS: Final = (["exit", "0"], ["return", "0"])
 _RUNS_OTHER_CODE: Final = frozenset({".", "source", "eval"})
 #: The options of `grep` that end it at a match. The letters before them are other options that take no value.
 _GREP_STOPS: Final = re.compile(r"-[abcEFGHhIinoPrRsUvwxz]*[qmlL].*|--(?:quiet|silent|max-count.*|files-with.*)")
@@ -38,6 +39,7 @@ _AWK_END: Final = re.compile(r"\bEND\b")
 _GREP_REPAIR: Final = (
     "let grep read everything, as in | grep PATTERN >/dev/null, or write set +o pipefail if the input never ends"
 )
+_LOOP_REPAIR: Final = "write the input to a file first, and let the loop read that file"
 _HEAD_REPAIR: Final = "let the command read everything, as in | sed -n 1p"
 
 
@@ -80,6 +82,7 @@ class _Parser:
         self.runs_other_code = False
         self.in_condition: EarlyReader | None = None
         self._has_pipefail = True
+        self._loop_exit = ""  # a command that can end the current loop early and successfully
         self._functions: dict[str, EarlyReader | None] = {}
         self._reading_functions: dict[str, EarlyReader | None] = {}  # the early readers that functions start with
         self._pending: list[ShellToken] = []  # the next token is the last
@@ -141,10 +144,10 @@ class _Parser:
             case "(" | "{":
                 first = self._reader_at_start()
                 found = self._group() or (first if reads_pipe and self._has_pipefail else None)
-            case "if" | "while" | "until":
+            case "if":
                 found = self._conditional()
-            case "for" | "select":
-                found = self._loop()
+            case "while" | "until" | "for" | "select":
+                found = self._loop(reads_pipe=reads_pipe)
             case "case":
                 found = self._case()
             case "[[":
@@ -177,10 +180,20 @@ class _Parser:
             keyword = self._take()
         return found
 
-    def _loop(self) -> EarlyReader | None:
-        self._skip_past("do")
-        found = self._list()
-        self._take()
+    def _loop(self, *, reads_pipe: bool) -> EarlyReader | None:
+        keyword = self._next
+        outer_exit = self._loop_exit
+        self._loop_exit = ""
+        if keyword in {"while", "until"}:
+            found = self._conditional()
+        else:
+            self._skip_past("do")
+            found = self._list()
+            self._take()
+        own_exit = self._loop_exit
+        self._loop_exit = outer_exit if own_exit in {"", "break"} else own_exit
+        if own_exit and reads_pipe and self._has_pipefail:
+            return EarlyReader(f"{keyword} … {own_exit}", _LOOP_REPAIR)
         return found
 
     def _case(self) -> EarlyReader | None:
@@ -206,6 +219,8 @@ class _Parser:
         if not words:  # an assignment has the status of its last command substitution
             return substituted[-1] if substituted else None
         self.runs_other_code |= words[0] in _RUNS_OTHER_CODE
+        if words[0] == "break" or words in _SUCCESSFUL_EXITS:
+            self._loop_exit = self._loop_exit if self._loop_exit not in {"", "break"} else words[0]
         if words[0] == "set" and "pipefail" in words:
             self._has_pipefail = not words[words.index("pipefail") - 1].startswith("+")
         self.runs_other_code |= words[0] == "trap" and any("|" in word for word in words)

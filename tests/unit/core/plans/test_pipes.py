@@ -8,6 +8,8 @@ from pistage.core.plans.pipes import pipes_of
 from tests.support.cases import each
 
 IN_CONDITION = (
+    "if a | while read x; do b && break; done; then c; fi",
+    "a | while read x; do for y in z; do exit 0; done; done || c",
     "a | { grep -q x; } && b",
     "a | grep -q x || ssh 10.0.0.141 restart",
     "a | grep -q x || kill 1410",
@@ -43,6 +45,10 @@ IN_CONDITION = (
     "cat <<END\n'\nEND\na | grep -q x && b",
 )
 HARMLESS = (
+    "a | while read x; do for y in z; do break; done; done || c",
+    "a | while read x; do b || exit 1; done || c",
+    "while b; do break; done; a | while read x; do b; done || c",
+    "while read x; do break; done <file || a | b",
     "a | { read header; sort; } || b",
     "f() { grep -q x file; }; f && a | b",
     "f() { a | head -n 1; return 0; }; f || b",

@@ -82,6 +82,8 @@ _EVALUATES: Final = re.compile(
     rf"|(?:^|[\s/])(?:{_SHELLS}|{_OTHER_LANGUAGES})\s+(?:\S+\s+){{0,8}}(?:{_CODE_OPTION})\s+\S*$"  # bash -x -c CODE
     rf"""|^{_BEFORE_NAME}(?:(?:\$\w+|"")\s+)?-c\s+\S*$"""  # $SHELL -c CODE, or -c after a program that is not known
 )
+#: A command that has reached the file of `ssh -i`, which `ssh` opens itself. Only other options may precede it.
+_SSH_KEY: Final = re.compile(_BEFORE_NAME + r"ssh\s+(?:-[46AaCfGgKkMNnqsTtVvXxYy]+\s+|-[FiJlop]\s*+\S+\s+)*-i\s*\S*")
 _NAMES_OTHER_LANGUAGE: Final = re.compile(rf"\b(?:{_OTHER_LANGUAGES})\s")
 _RUNS_INPUT: Final = re.compile(rf"(?:^|[\s/|])(?:ssh|{_SHELLS})\s")  # a command that executes its here-document
 _PRINTS: Final = re.compile(_BEFORE_NAME + r"(?:echo|printf)\s")
@@ -252,6 +254,8 @@ class ShellReader:
         """Return whether a second shell reads the text at `offset` as code."""
         if self._at > offset:
             return self._skipped_code
+        if all(one.token in _SYNTAX_IN_QUOTES for one in self._open) and _SSH_KEY.fullmatch(self._command):
+            return False
         is_shell_code = self._is_evaluated() and not _NAMES_OTHER_LANGUAGE.search(self._command)
         return is_shell_code or self._is_piped_into_shell(offset)
 

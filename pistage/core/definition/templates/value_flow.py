@@ -19,12 +19,15 @@ _NUMERIC_FILTERS: Final = frozenset({"length", "count", "int", "float"})  # no t
 _QUOTING_FILTERS: Final = frozenset({"q", "quote"})
 
 
-def paths_in_result(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
-    """Yield each value that can end up in an expression's result. Values that are only compared or tested cannot."""
+def paths_in_result(tree: nodes.Node, *, but_raw: bool = False) -> Iterator[tuple[str, ...]]:
+    """Yield each value that can end up in an expression's result. Values that are only compared or tested cannot.
+
+    With `but_raw`, omit the uses that pass through the filter `raw`.
+    """
     match tree:
         case nodes.Compare() | nodes.Test() | nodes.Not():
             return
-        case nodes.Filter() if tree.name in _NUMERIC_FILTERS:
+        case nodes.Filter() if tree.name in _NUMERIC_FILTERS or (but_raw and tree.name == "raw"):
             return
         case nodes.CondExpr():
             operands: list[nodes.Node] = [branch for branch in (tree.expr1, tree.expr2) if branch is not None]
@@ -37,7 +40,7 @@ def paths_in_result(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
         case _:
             operands = list(tree.iter_child_nodes())
     for operand in operands:
-        yield from paths_in_result(operand)
+        yield from paths_in_result(operand, but_raw=but_raw)
 
 
 def paths_only_tested(root: str, tree: nodes.Node, *, is_tested: bool) -> Iterator[tuple[str, ...]]:
@@ -71,8 +74,9 @@ def has_shell_filter(tree: nodes.Node) -> bool:
 
 
 def raw_names(tree: nodes.Node) -> set[str]:
-    """Return the names whose values pass through the filter `raw` in an expression."""
-    return {path[0] for node in _filters_in(tree) if node.name == "raw" for path in paths_in_result(node)}
+    """Return the names whose values reach an expression's result only through the filter `raw`."""
+    marked = {path[0] for node in _filters_in(tree) if node.name == "raw" for path in paths_in_result(node)}
+    return marked and marked - {path[0] for path in paths_in_result(tree, but_raw=True)}
 
 
 def _filters_in(tree: nodes.Node) -> list[nodes.Filter]:

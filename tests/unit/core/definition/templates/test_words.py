@@ -68,6 +68,27 @@ def test_value_that_the_shell_would_alter_is_refused(script: Any, literal: Any, 
     assert [one["code"] for one in errors_of(text_of(script), altered, foreign=foreign)] == ["shell-syntax"]
 
 
+def test_raw_covers_only_the_field_that_it_follows() -> None:
+    value = {"a": "x", "b": "y z"}
+    assert [one["code"] for one in errors_of(text_of("rm {{ .v.a | raw ~ .v.b }}"), value)] == ["shell-syntax"]
+    assert errors_of(text_of("rm {{ (.v.a ~ .v.b) | raw }}"), value) == []
+
+
+@pytest.mark.parametrize(
+    ("script", "is_key"),
+    [
+        ("ssh -i {{ .v | q }} host ls", True),
+        ('ssh -T -p 22 -i "{{ .v }}" host ls', True),
+        ("ssh -i {{ .v }} host ls", False),
+        ("ssh host sed -i {{ .v | q }}", False),
+        ("ssh -p 22 host -i {{ .v | q }}", False),
+        ("eval ssh -i {{ .v | q }}", False),
+    ],
+)
+def test_key_file_of_ssh_is_read_by_no_second_shell(script: str, is_key: bool) -> None:
+    assert (errors_of(text_of(script), "my key") == []) is is_key
+
+
 def test_both_repairs_of_the_hint_work() -> None:
     (error,) = errors_of(text_of(REMOVE), "new shop")
     for template, script in (("{{ .v | q }}", "rm 'new shop'"), ("{{ .v | raw }}", "rm new shop")):

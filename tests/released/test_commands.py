@@ -30,6 +30,7 @@ ADDED[9] = set()
 ADDED[9] |= {"children[step].has_pipefail", "tasks.gates", "reports.decides", "files.is_required"}
 ADDED[9] |= {"artifacts.needs_each_path", "cache.is_exact_by_default", "cache.keeps_inputs"}
 ADDED[9] |= {"matrix.repeats_equal_items", "text.refuses_denials", "commit.exempt_files"}
+ADDED[9] |= {"text.refuses_denials_in_text"}
 ADDED[8] = {"wait.date", "runs.reruns", "retry_run.warnings"}
 ADDED[8] |= {"put_secret.create_key", "events[finished].problem", "verdicts.refusal_problem"}
 ADDED[9] |= {"tasks.checks_tags"}

@@ -62,6 +62,7 @@ class LateText(Frozen):
     call: Annotated[str | None, Since(7)] = None
     reads_item: Annotated[bool, Since(7)] = False
     refuses_denials: Rule = False  # it is a condition, which fails if it takes a string such as "no" for true
+    refuses_denials_in_text: Rule = False  # the same for the conditions that select its text
 
     @property
     def item_reads(self) -> int:

@@ -24,7 +24,7 @@ from pistage.core.definition.document.fields import wrong_kind
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.foreign_hints import hint_for_condition
 from pistage.core.definition.readers.runtime_expressions import as_when
-from pistage.core.definition.templates.denials import DENIAL_HINT, may_test_text, problem_of_denial
+from pistage.core.definition.templates.denials import may_test_text, problem_of_denial, problem_of_denial_in_text
 from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.scope import Scope
@@ -266,13 +266,10 @@ def _is_true_condition(
     value: Value, node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport
 ) -> bool:
     """Return whether a condition's value is true, and report a string such as "no" that it takes for true."""
-    problem = problem_of_denial(renderer.segments_of(node.text), scope.values, value)
-    if problem is not None and not scope.is_skipped:
-        message = f"in the condition {shortened(node.text)}, {problem}"
-        if renderer.reads_fresh_value(node, scope, is_condition=True):  # refused even if the file is stored
-            report.error(node, "odd-condition", message, DENIAL_HINT)
-        else:
-            report.slip(node, "odd-condition", message, DENIAL_HINT, effect="")
+    segments = renderer.segments_of(node.text)
+    problem = problem_of_denial(segments, scope.values, value)
+    if problem is not None and not problem_of_denial_in_text(segments, scope.values):  # rendering has reported those
+        renderer.refuse_denial(problem, node, scope, report)
     return is_truthy(value)
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from pistage.core.definition.inputs import InputDomain, InputType, chars_in, convert_input_value
 from pistage.core.definition.readers.outputs import input_of
-from pistage.core.definition.templates.denials import DENIAL_HINT, problem_of_denial
+from pistage.core.definition.templates.denials import DENIAL_HINT, problem_of_denial, problem_of_denial_in_text
 from pistage.core.definition.templates.runtime_expressions import NEEDS, RuntimeString
 from pistage.core.definition.templates.template import Template, parse_template, render, value_of_expression
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, is_truthy, setting_of, text_of
@@ -100,6 +100,8 @@ class RuntimeEvaluator(Mutable, kw_only=False):
             value = self._rendered(late.template, names)
             segments = self._templates[late.template].segments
             if late.refuses_denials and (problem := problem_of_denial(segments, names, value)):
+                raise TemplateError(f"{problem}; {DENIAL_HINT}")
+            if late.refuses_denials_in_text and (problem := problem_of_denial_in_text(segments, names)):
                 raise TemplateError(f"{problem}; {DENIAL_HINT}")
         return self._converted(value, given)
 

@@ -28,6 +28,7 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.foreign_expressions import hint_for_template
+from pistage.core.definition.templates.denials import DENIAL_HINT, problem_of_denial_in_text, switches_of
 from pistage.core.definition.templates.git_values import (
     GIT,
     free_texts_in,
@@ -674,7 +675,19 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 text = self._render_secret(node, template, secret, scope, report)
                 return replace(node, text=text or "", is_unknown=text is None)
             return _refuse_secrets(node, secret, report)
+        if problem := problem_of_denial_in_text(template.segments, scope.values):
+            self.refuse_denial(problem, node, scope, report)
         return None
+
+    def refuse_denial(self, problem: str, node: ScalarNode, scope: Scope, report: DocumentReport) -> None:
+        """Report that the condition or template in `node` takes a string such as "no" for true."""
+        if scope.is_skipped:
+            return
+        message = f"in the condition {shortened(node.text)}, {problem}"
+        if self.reads_fresh_value(node, scope, is_condition=True):  # refused even if the file is stored
+            report.error(node, "odd-condition", message, DENIAL_HINT)
+        else:
+            report.slip(node, "odd-condition", message, DENIAL_HINT, effect="")
 
     def _problems_of_built_ins(self, template: Template, names: frozenset[str], scope: Scope) -> list[tuple[str, str]]:
         """Return a message and a hint for each invalid use of `.git`, `.schedule` or `.after` in `template`."""
@@ -835,7 +848,10 @@ def _with_captured_parameters(node: ScalarNode, template: Template, used: Sequen
     known_parameters = {name: value for name, value in values.items() if name not in late_parameters}
     if GIT in known_parameters and has_git_context(scope):  # store only the fields of `.git` that the template reads
         known_parameters[GIT] = git_fields_read_by(template.segments, known_parameters[GIT])
-    return replace(node, text=runtime_string(node.text, late_parameters, known_parameters))
+    text = runtime_string(node.text, late_parameters, known_parameters)
+    if switches_of(template.segments):
+        text = RuntimeString(replace(text.late, refuses_denials_in_text=True))
+    return replace(node, text=text)
 
 
 def _too_late_error(template: Template, late: frozenset[str], scope: Scope) -> tuple[str, str]:

@@ -76,6 +76,14 @@ def test_runtime_condition_fails_on_a_string_that_means_false(when: str) -> None
     assert resolve(without_rules(task), tables=["no"]).skip_reason is None
 
 
+def test_runtime_template_fails_on_a_switch_that_means_false() -> None:
+    task = task_with("{a: '{{ .needs.list.outputs.tables }}'}", env={"A": "{% if .matrix.a %}--force{% endif %}"})
+    assert len(resolve(task, tables=["yes"]).legs) == 1
+    with pytest.raises(ResolutionError, match="the string 'no' is not false"):
+        resolve(task, tables=["no"])
+    assert len(resolve(without_rules(task), tables=["no"]).legs) == 1
+
+
 def test_exclude_removes_jobs_and_include_adds_them() -> None:
     matrix = "{a: [1, 2], b: [x, y], exclude: [{a: 1, b: y}, {a: 2}], include: [{a: 3, b: z, may_fail: true}]}"
     legs = resolve(task_with(matrix)).legs or ()

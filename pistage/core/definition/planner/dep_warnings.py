@@ -47,8 +47,11 @@ def check_meaning(use: CallSite, group: TaskSource, own: SharedSettings, task: T
     inlined = _InlinedTask(action=use.definition, source=group, settings=own, caller=task)
     for change in inlined.changes():
         message = f"'dep' changes the action '{shortened(use.title or '', 40)}': {change.effect}"
-        hint = f"{USE_CALL}; or {change.remedy}" if change.remedy else USE_CALL
-        report.warn(dep_step, "changed-meaning", message, hint)
+        if change.drops_a_guard:
+            report.slip(dep_step, "changed-meaning", message, change.remedy, effect="")
+        else:
+            hint = f"{USE_CALL}; or {change.remedy}" if change.remedy else USE_CALL
+            report.warn(dep_step, "changed-meaning", message, hint)
 
 
 class StorageUsers(Mutable):
@@ -99,6 +102,7 @@ class _DepCall(NamedTuple):
 class _Change(NamedTuple):
     effect: str
     remedy: str = ""  # "" if only `call` can avoid the change
+    drops_a_guard: bool = False  # the result could be wrong without anything failing, so this is an error
 
 
 class _InlinedTask(Frozen):
@@ -171,7 +175,7 @@ class _InlinedTask(Frozen):
         keys += [key for key, value in in_action.items() if value and key not in self.caller.written_keys]
         for key in keys:
             remedy = f"write '{key}' in this {'pipeline' if key in OF_WHOLE_RUNS else 'task'}"
-            yield _Change(f"its '{key}' is ignored", remedy)
+            yield _Change(f"its '{key}' is ignored", remedy, drops_a_guard=key == "concurrency")
 
     def _keys_shared_by_all_tasks(self) -> Iterator[_Change]:
         """Report the keys of this task that affect the action's other tasks too, once they are merged into one."""

@@ -25,7 +25,7 @@ from pistage.core.plans.plan import (
     Task,
 )
 from tests.support import manual
-from tests.support.core.definition.documents import library, only_task, plan_of, planned, refused
+from tests.support.core.definition.documents import library, only_task, plan_of, planned, planned_as_stored, refused
 
 LEAF = "name: Ship It, Now\nimage: i\nrun: x\n"
 
@@ -97,7 +97,7 @@ def test_run_settings_of_an_action_do_not_apply_to_its_callers() -> None:
         "name: Act\nconcurrency: {group: '{{ .unheard_of }}', overflow: refuse}\npriority: 9\nqueue: slow\n"
         "on_partition: continue\nqueue_timeout: 1m\nimage: i\nrun: x\n"
     )
-    result = planned("name: a\nuses: {main: [{dep: Act}]}\n", {"Act": action})
+    result = planned_as_stored("name: a\nuses: {main: [{dep: Act}]}\n", {"Act": action})
     plan = result.plan
     assert (plan.concurrency, plan.priority, plan.queue) == (None, 0, "default")
     assert (plan.tasks[0].on_partition, plan.tasks[0].queue_timeout_s) == (OnPartition.KILL, None)

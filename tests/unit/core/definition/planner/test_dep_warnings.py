@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.core.definition.documents import planned
+from tests.support.core.definition.documents import planned, planned_as_stored
 
 ONE, TWO = "tasks: {a: {run: x, KEY}}", "tasks: {a: {run: x}, b: {needs: a, run: y, KEY}}"
 
@@ -43,8 +43,14 @@ def test_a_changed_meaning_gets_one_warning(action: str, keys: str, warning: str
 
 @pytest.mark.parametrize(
     ("action", "head"),
-    [("volumes: ['v:/v']", "volumes: [{name: v}]"), ("networks: [n]", "networks: [n]"), ("concurrency: 1",) * 2],
+    [("volumes: ['v:/v']", "volumes: [{name: v}]"), ("networks: [n]", "networks: [n]")],
 )
 def test_the_caller_can_declare_what_two_calls_share(action: str, head: str) -> None:
     assert warnings_of(f"{action}\nrun: x", tasks := "eu: {dep: A}, us: {dep: A}")
     assert not warnings_of(f"{action}\nrun: x", tasks, head)
+
+
+def test_lock_that_dep_would_drop_is_an_error() -> None:
+    stored = planned_as_stored("name: Top\ntasks: {t: {dep: A}}", {"A": "name: A\nimage: i\nconcurrency: 1\nrun: x"})
+    assert [one.message for one in stored.forgiven] == ["'dep' changes the action 'A': its 'concurrency' is ignored"]
+    assert warnings_of("concurrency: 1\nrun: x", "eu: {dep: A}, us: {dep: A}", "concurrency: 1") == []

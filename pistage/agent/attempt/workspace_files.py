@@ -418,10 +418,12 @@ class _ArtifactScan:
                 outer_links.append(replace(entry, target=target, is_outer=True))
             else:
                 unstorable_links.append(display_path(entry.path))
-        if fit_in_root(outer_links):  # these links are stored in the artifact's index block, whose size is limited
-            storable += outer_links
-        else:
-            self._warn_of_omitted(f"{len(outer_links):,} links that point outside it: too many")
+        if not fit_in_root(outer_links):  # these links are stored in the artifact's index block, whose size is limited
+            problem = f"{len(outer_links):,} links that point outside it are too many"
+            raise ExecutionError(
+                FailureClass.FAILURE, f"{problem}: add their targets to its 'paths', or 'exclude' them"
+            )
+        storable += outer_links
         if unstorable_links:
             self._warn_of_omitted(f"links that point outside the workspace: {abbreviate_names(unstorable_links)}")
         return storable

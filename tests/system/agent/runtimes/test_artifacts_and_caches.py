@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from pistage.agent.attempt import workspace_files
 from pistage.agent.service import AgentService
 from pistage.core.commands import Accepted, ArtifactStored, CacheStored, StepStarted
 from pistage.core.model import State
@@ -142,6 +143,14 @@ async def test_artifact_keeps_links_into_the_workspace(master: FakeMaster) -> No
     moved = StoredFiles(directory=".", bundle=modules.bundle)
     notes = ["links that point outside the workspace were not restored: relative"]
     assert await output_with(master, "ls", moved) == (["absolute"], notes)
+
+
+@pytest.mark.by_day("host")
+async def test_artifact_with_too_many_outer_links_fails(master: FakeMaster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workspace_files, "fit_in_root", lambda links: len(links) < 2)
+    end = await master.run(keeping("mkdir m; ln -s ../a m/a; ln -s ../b m/b", Artifact(name="m", paths=("m",))))
+    assert (end.result.state, master.artifacts_of(end.attempt_id)) == (State.FAILED, {})
+    assert "2 links that point outside it are too many" in end.result.reason
 
 
 async def test_absolute_link_is_restored_except_on_the_host(master: FakeMaster, request: pytest.FixtureRequest) -> None:

@@ -675,8 +675,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 text = self._render_secret(node, template, secret, scope, report)
                 return replace(node, text=text or "", is_unknown=text is None)
             return _refuse_secrets(node, secret, report)
-        if problem := problem_of_denial_in_text(template.segments, scope.values):
-            self.refuse_denial(problem, node, scope, report)
+        if denial := problem_of_denial_in_text(template.segments, scope.values):
+            self.refuse_denial(denial, node, scope, report)
         return None
 
     def refuse_denial(self, problem: str, node: ScalarNode, scope: Scope, report: DocumentReport) -> None:

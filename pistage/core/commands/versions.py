@@ -159,6 +159,8 @@ SELF_LINKS_SINCE: Final = 8
 CREATE_ONLY_SINCE: Final = 8
 #: From this version on, a run of an uploaded working tree records the commit of its edits, and its merge base.
 REMOTE_RUNS_SINCE: Final = 9
+#: Only a final cancellation stops a cleanup task of a cancelled run.
+KEPT_CLEANUPS_SINCE: Final = 9
 #: From this version on, plans record the rules that keep a failure from ending green; see `field_versions.Rule`.
 FAILURE_RULES_SINCE: Final = 9
 #: The version that introduced each command type, for types added after the first version.

@@ -190,22 +190,23 @@ def cancel_now(
 def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     """Cancel one task: immediately if it is waiting, otherwise by asking its agent to stop it.
 
-    Repeating the request, or cancelling a finished task, has no effect. The task's cleanup steps still run unless
-    `is_final` is set.
+    Repeating the request, or cancelling a finished task, has no effect. Unless `is_final` is set, the task's cleanup
+    steps still run, and so does a task that is the cleanup work of a cancelled run.
     """
     row = tx.db.execute(
-        "SELECT position, state, cancel_reason, attempt_id, legs_max IS NOT NULL AND late_state IS 'known' FROM task"
-        " WHERE run_id = ? AND name = ?",
+        "SELECT position, state, cancel_reason, cleanup_until, attempt_id,"
+        " legs_max IS NOT NULL AND late_state IS 'known' FROM task WHERE run_id = ? AND name = ?",
         (command.run_id, command.task),
     ).fetchone()
     if row is None:
         raise PistageError(
             Code.NOT_FOUND, f"run {command.run_id} has no task {stable_repr(command.task)}", hint="see pistage show"
         )
-    position, stored_state, cancel_reason, attempt_id, is_split = row  # see `_OpenTask` for `is_split`
+    position, stored_state, cancel_reason, cleanup_until, attempt_id, is_split = row  # see `_OpenTask`
     key = TaskKey(command.run_id, position, command.task)
     state = State(stored_state)
-    is_cancelling = cancel_reason is not None
+    is_cleanup = cleanup_until is not None and command_version(tx.db) >= versions.KEPT_CLEANUPS_SINCE
+    is_cancelling = cancel_reason is not None or is_cleanup
     if state.is_terminal or (is_cancelling and not command.is_final):
         return {"state": state, "is_new": False}
     until = _cleanup_until(tx, command.run_id, command.task, is_final=command.is_final)

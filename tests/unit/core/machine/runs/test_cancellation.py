@@ -157,3 +157,15 @@ def test_a_task_with_when_failure_runs_only_after_a_failed_one(cluster: Cluster,
         cluster.submit(plans["not needed"], "r2")
         cluster.run_to("do", ends, "r2")
         assert cluster.states("r2")["tell"] == "skipped"
+
+
+@pytest.mark.parametrize(("version", "is_stopped"), [(8, True), (9, False)])
+def test_only_a_final_cancel_of_a_cleanup_task_stops_it(cluster: Cluster, version: int, is_stopped: bool) -> None:
+    cluster.apply(c.RaiseVersion(at=1, command_version=version))
+    cluster.submit(a_plan(a_task("a"), always("b", "a")))
+    cluster.run_to("a", FAILED)
+    cluster.assign("b")
+    cancel(cluster)
+    again = c.CancelTask(at=cluster.now, run_id="r1", task="b", owner="o", reason="x")
+    assert bool(cluster.apply(again).effects) is is_stopped
+    assert cluster.apply(replace(again, is_final=True)).effects

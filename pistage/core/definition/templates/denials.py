@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from pistage.core.definition.templates.git_values import GIT, expressions_in, paths_printed_in
@@ -10,6 +11,7 @@ from pistage.core.definition.templates.template import Segment, printed_in
 from pistage.core.definition.templates.value_flow import paths_only_tested
 from pistage.core.definition.templates.values import Expression, Value
 from pistage.core.values.nodes import shortened
+lazy from pistage.core.definition.templates.expressions import paths_of
 
 DENIAL_HINT: Final = "give the value true or false, or compare it in the condition, as in .ship == 'yes'"
 _DENIALS: Final = frozenset({"no", "off", "n", "0", "null", "none"})
@@ -23,13 +25,15 @@ def problem_of_denial(condition: Sequence[Segment], values: Mapping[str, Value],
     return _problem_of(tested)
 
 
-def problem_of_denial_in_text(template: Sequence[Segment], values: Mapping[str, Value]) -> str | None:
-    """Describe a string that means false, if a template tests one to select its text."""
-    return _problem_of(_value_at(path, values) for path in switches_of(template))
+def problem_of_denial_in_text(
+    template: Sequence[Segment], values: Mapping[str, Value], *, but: Container[str] = ()
+) -> str | None:
+    """Describe a string that means false, if a template tests one to select its text. Ignore the parameters `but`."""
+    return _problem_of(_value_at(path, values) for path in switches_of(template) if path[0] not in but)
 
 
 def switches_of(template: Sequence[Segment]) -> list[tuple[str, ...]]:
-    """Return the values that a template tests for truth, and never inserts.
+    """Return the values that a template tests for truth, and uses in no other way.
 
     `{% if .color %}--color={{ .color }}{% endif %}` only asks whether there is a value, which may well be "no".
     """
@@ -39,8 +43,11 @@ def switches_of(template: Sequence[Segment]) -> list[tuple[str, ...]]:
         for expression in expressions_in(template)
         for path in _paths_tested_by(expression, is_tested=id(expression) not in printed)
     ]
-    inserted = set(paths_printed_in(template)) if tested else set()
-    return [path for path in tested if path not in inserted]
+    if not tested:
+        return []
+    names = {path[0] for path in tested}
+    uses = Counter(path for expression in expressions_in(template) for path in paths_of(names, expression.tree))
+    return [path for path, count in Counter(tested).items() if uses[path] == count]
 
 
 def may_test_text(condition: Sequence[Segment]) -> bool:

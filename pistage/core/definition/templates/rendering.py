@@ -666,17 +666,19 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if SpecialValues.TEXT not in may_have:
             self.refuse_input_text(node, scope, report)
         scope = self.matrix.scope_for(template.segments, scope)
-        if late := scope.late_names_in(names):
+        late = scope.late_names_in(names)
+        secret = scope.secret_names_in(names)
+        if denial := problem_of_denial_in_text(template.segments, scope.values, but={*late, *secret}):
+            self.refuse_denial(denial, node, scope, report)
+        if late:
             if SpecialValues.LATE in may_have:
                 return self._render_late(node, template, late, scope, report)
             return self._refuse_late_values(node, template, late, scope, report)
-        if secret := scope.secret_names_in(names):
+        if secret:
             if SpecialValues.SECRET in may_have:
                 text = self._render_secret(node, template, secret, scope, report)
                 return replace(node, text=text or "", is_unknown=text is None)
             return _refuse_secrets(node, secret, report)
-        if denial := problem_of_denial_in_text(template.segments, scope.values):
-            self.refuse_denial(denial, node, scope, report)
         return None
 
     def refuse_denial(self, problem: str, node: ScalarNode, scope: Scope, report: DocumentReport) -> None:
@@ -849,7 +851,9 @@ def _with_captured_parameters(node: ScalarNode, template: Template, used: Sequen
     if GIT in known_parameters and has_git_context(scope):  # store only the fields of `.git` that the template reads
         known_parameters[GIT] = git_fields_read_by(template.segments, known_parameters[GIT])
     text = runtime_string(node.text, late_parameters, known_parameters)
-    if switches_of(template.segments):
+    has_late_switch = any(path[0] not in known_parameters for path in switches_of(template.segments))
+    # A stored file may have been forgiven a known value, which must not fail it during the run.
+    if has_late_switch and not problem_of_denial_in_text(template.segments, known_parameters):
         text = RuntimeString(replace(text.late, refuses_denials_in_text=True))
     return replace(node, text=text)
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from pistage.core.definition import build_plan
-from tests.support.core.definition.documents import refused, script_of
+from tests.support.core.definition.documents import planned_as_stored, refused, script_of
 
 SWITCHES = (
     "deploy {% if .v %}--force{% endif %}",
@@ -30,6 +30,15 @@ def test_switch_with_a_string_that_means_false_is_refused(template: str, value: 
 def test_test_for_the_presence_of_an_inserted_value_accepts_it() -> None:
     assert script_of("ls {% if .v %}--color={{ .v }}{% endif %}", v="no").strip() == "ls --color=no"
     assert script_of("ls {% if .v == 'no' %}-a{% endif %}", v="no").strip() == "ls -a"
+    assert script_of("ls {{ .v | int if .v else 7 }}", v="0").strip() == "ls 0"
+
+
+def test_known_switch_beside_a_runtime_value_is_judged_before_the_run() -> None:
+    second = {"needs": "a", "run": "x", "env": {"A": "{{ .needs.a.outputs.x }}{% if .v %} -f{% endif %}"}}
+    tasks = {"a": {"run": "x", "outputs": ["x"]}, "b": second}
+    stored = planned_as_stored(json.dumps({"name": "a", "image": "i", "with": {"v": "no"}, "tasks": tasks}))
+    assert [one.code for one in stored.forgiven] == ["odd-condition"]
+    assert {one.text.refuses_denials_in_text for one in stored.plan.task_of("b").late} == {False}
 
 
 @pytest.mark.parametrize("when", [".v", "not .v", "{{ not .v }}"])

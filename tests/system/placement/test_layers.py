@@ -160,7 +160,7 @@ async def test_a_retry_keeps_the_image_and_builds_a_removed_one_again(cluster: P
     first = await cluster.run(pipeline("a", task, "echo ran >&2; exit 3"))
     assert "exit code 3" in (kept := await retried())["reason"] and kept["tasks"][0]["kept_from"]
     digits = first["outputs"]["image"]["image"][-64:]
-    await cluster.pistage("artifact", "rm", first["id"], f"image/.image-{digits}-private")
+    await cluster.pistage("artifact", "rm", "--all-runs", first["id"], f"image/.image-{digits}-private")
     assert "exit code 3" in (again := await retried())["reason"] and not again["tasks"][0]["kept_from"]
 
 

@@ -23,7 +23,9 @@ from pistage.core.definition.planner.call_sites import CallSite
 from pistage.core.definition.planner.graph import layers_of, needs_of
 from pistage.core.definition.planner.isolation import Storage
 from pistage.core.definition.planner.task_builder import TaskBuilder
+from pistage.core.definition.readers.concurrency import written_group_of
 from pistage.core.definition.source.parsing import Definition, TaskSource
+from pistage.core.definition.templates.template import is_template
 from pistage.core.plans.plan import FailureClass, Retry, Task
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Frozen, Mutable, field
@@ -118,6 +120,7 @@ class _InlinedTask(Frozen):
         written_retry = self.caller.settings.retry
         caller_retry = written_retry.task if written_retry else self.caller.retry
         changes = [*self._changed_retries(caller_retry), *self._changed_timeouts(), *self._ignored_keys()]
+        changes += self._dropped_limit()
         action_tasks = self.action.groups
         if len(action_tasks) > 1:
             changes += self._keys_shared_by_all_tasks()
@@ -168,14 +171,27 @@ class _InlinedTask(Frozen):
             if plan_field in _KEY_OF_TASK_FIELD and self.caller.settings.fields.get(plan_field) != value
         ]
         # For the remaining keys, it is enough that the caller has the key, with any value.
-        in_action: dict[str, object] = {key: self.action.node.get(key) for key in OF_WHOLE_RUNS}
+        in_action: dict[str, object] = {key: self.action.node.get(key) for key in OF_WHOLE_RUNS if key != "concurrency"}
         in_action |= {"may_fail": self.source.may_fail, "paths": self.source.paths}
         if self.caller.checkout:  # checkout options matter only if the calling task checks out a commit
             in_action["checkout"] = self.source.checkout or self.action.node.get("checkout")
         keys += [key for key, value in in_action.items() if value and key not in self.caller.written_keys]
         for key in keys:
             remedy = f"write '{key}' in this {'pipeline' if key in OF_WHOLE_RUNS else 'task'}"
-            yield _Change(f"its '{key}' is ignored", remedy, drops_a_guard=key == "concurrency")
+            yield _Change(f"its '{key}' is ignored", remedy)
+
+    def _dropped_limit(self) -> Iterator[_Change]:
+        """Report the action's `concurrency`, unless the caller has that key too, with the group that the action names.
+
+        A group with a template reads the action's own parameters, so the caller may spell it differently.
+        """
+        if self.action.node.get("concurrency") is None:
+            return
+        group = written_group_of(self.action.node)
+        has_group = not group or is_template(group) or group in self.caller.written_groups
+        if "concurrency" not in self.caller.written_keys or not has_group:
+            remedy = "write the same 'concurrency' in this task or pipeline"
+            yield _Change("its 'concurrency' is ignored", remedy, drops_a_guard=True)
 
     def _keys_shared_by_all_tasks(self) -> Iterator[_Change]:
         """Report the keys of this task that affect the action's other tasks too, once they are merged into one."""

@@ -25,6 +25,7 @@ from pistage.core.definition.planner.task_concurrency import with_concurrency
 from pistage.core.definition.planner.variants import plan_with_variants
 from pistage.core.definition.planner.waits import with_wait
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts
+from pistage.core.definition.readers.concurrency import written_group_of
 from pistage.core.definition.readers.conditions import ConditionResult
 from pistage.core.definition.readers.images import check_images_in_use
 from pistage.core.definition.readers.matrix import names_in_matrix, versions_in_matrix
@@ -135,7 +136,8 @@ def _plan_variant(
     contexts = with_default_for_tools(builder.contexts, body.steps())
     if _knows_memory_limit(expander):  # warn if `retry.memory` has no limit to raise
         check_growth(report, expanded.settings.retry, source.name, contexts)
-    steps = () if expander.library.missing else tuple(body.steps())  # a missing action leaves some steps unknown
+    has_unknown_steps = expander.library.missing.keys() - expander.library.withheld  # those of a missing action
+    steps = () if has_unknown_steps else tuple(body.steps())
     file_keys = FilesReader(report, expander.renderer, scope, steps=steps).of_group(
         source.artifacts, source.files, source.reports, artifact_names_of(needed)
     )
@@ -190,6 +192,7 @@ def _builder_of(expander: Expander, site: CallSite, source: TaskSource) -> TaskB
         written_keys=frozenset(site.definition.node.entries).union(
             source.node.entries if isinstance(source.node, MapNode) else ()
         ),
+        written_groups=frozenset(written_group_of(node) for node in (site.definition.node, source.node)),
         takes_matrix=bool(source.has_matrix_of_action),
     )
 

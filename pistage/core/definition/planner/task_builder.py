@@ -151,6 +151,7 @@ class TaskBuilder(Mutable, kw_only=False):
     retry: Retry = field(default_factory=Retry)  # the default, if the task's settings have no `retry`
     settings: SharedSettings = field(default_factory=SharedSettings)  # the task's own
     written_keys: frozenset[str] = frozenset()  # the YAML keys that the task and the top level of its file have
+    written_groups: frozenset[str] = frozenset()  # the groups of their `concurrency`, as they are written
     takes_matrix: bool = False  # the matrix comes from the action that is the task's only step
     matrix: tuple[Matrix | None, tuple[LateValue, ...]] = (None, ())  # the matrix and its runtime lists
     contexts: list[Context] = field(default_factory=list)  # the containers in which steps run

@@ -45,6 +45,13 @@ def concurrency_schema(level: Level = CONCURRENCY) -> Schema:
     return schemas.any_of(schemas.name(), limit, schemas.mapping(level))
 
 
+def written_group_of(owner: Node) -> str:
+    """Return the group that the `concurrency` of a file or task names, with its templates, or "" if it names none."""
+    node = owner.get("concurrency") if isinstance(owner, MapNode) else None
+    group = node.get("group") if isinstance(node, MapNode) else node
+    return group.text if isinstance(group, ScalarNode) and group.kind is ScalarKind.TEXT else ""
+
+
 def concurrency_field(
     report: DocumentReport, node: Node | None, name: str, level: Level = CONCURRENCY
 ) -> Concurrency | None:

@@ -54,3 +54,9 @@ def test_lock_that_dep_would_drop_is_an_error() -> None:
     stored = planned_as_stored("name: Top\ntasks: {t: {dep: A}}", {"A": "name: A\nimage: i\nconcurrency: 1\nrun: x"})
     assert [one.message for one in stored.forgiven] == ["'dep' changes the action 'A': its 'concurrency' is ignored"]
     assert warnings_of("concurrency: 1\nrun: x", "eu: {dep: A}, us: {dep: A}", "concurrency: 1") == []
+
+
+def test_group_of_the_caller_must_be_that_of_the_action() -> None:
+    action = "concurrency: {group: db}\nrun: x"
+    planned_as_stored("name: Top\nconcurrency: web\ntasks: {t: {dep: A}}", {"A": f"name: A\nimage: i\n{action}"})
+    assert warnings_of(action, "t: {dep: A, concurrency: db}", "concurrency: web") == []

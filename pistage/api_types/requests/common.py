@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Self
 
 from msgspec import Meta
 
@@ -17,6 +17,11 @@ class Body(Model, forbid_unknown_fields=True):
     """The base class of request bodies. Unknown keys are rejected."""
 
     is_lax = False
+
+    def with_stored(self, **stored: object) -> Self:
+        """Return a copy in which each field that the request omits has its `stored` value."""
+        omitted = {name: value for name, value in stored.items() if name not in self.model_fields_set}
+        return self.model_copy(update=omitted)
 
 
 class RunSource(Body):

@@ -61,8 +61,8 @@ class ForgeBody(Body):
     """A Git provider and its credentials: a `token`, or `app_id` and `app_key` for a GitHub App.
 
     On Gitea, `username` and `password` create the tokens and the OAuth application instead, and are not stored.
-    `authority` is a CA certificate in PEM format. The `login` stays as it is if omitted. With `move`, a new `url` is
-    the same server, so that its repositories and accounts follow.
+    `authority` is a CA certificate in PEM format. It stays as it is if omitted, as do `clone_token` and `login`.
+    With `move`, a new `url` is the same server, so that its repositories and accounts follow.
     """
 
     kind: Literal["gitea", "github", "gitlab"]
@@ -90,7 +90,7 @@ class RepositoryBody(Body):
     For a repository at a registered Git provider, give the provider in `forge` and the repository's `path` there.
     Otherwise give a `url`, with `username`, `password` and a CA certificate (`authority`) as needed.
 
-    The settings from `forks` to `comments` keep their values if omitted.
+    Omitted settings keep their values. The login and the certificate stay only while `url` is the same.
     """
 
     forge: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""

@@ -256,16 +256,15 @@ class RetentionBody(Body):
     def bounds(self, known: Retention) -> Retention:
         """Convert this request body to a `Retention` policy.
 
-        If the body omits `history_age_s` or `history_runs_max`, that limit keeps its value from `known`, the policy
-        currently stored.
+        A limit that the body omits keeps its value from `known`, the policy that applies so far.
         """
         given = self.model_fields_set
         history_age_ms = _ms(self.history_age_s)
         history_runs_max = self.history_runs_max
         return Retention(
-            age_ms=_ms(self.age_s),
-            bytes_max=self.bytes_max,
-            runs_max=self.runs_max,
+            age_ms=_ms(self.age_s) if "age_s" in given else known.age_ms,
+            bytes_max=self.bytes_max if "bytes_max" in given else known.bytes_max,
+            runs_max=self.runs_max if "runs_max" in given else known.runs_max,
             history_age_ms=history_age_ms if "history_age_s" in given else known.history_age_ms,
             history_runs_max=history_runs_max if "history_runs_max" in given else known.history_runs_max,
         )

@@ -203,3 +203,29 @@ def submission_options(function: Callable[..., Any]) -> Callable[..., Any]:
     for option in reversed(to_add):
         function = option(function)
     return function
+
+
+def unset_option[F: Callable[..., Any]](resets: Mapping[str, Mapping[str, object]]) -> Callable[[F], F]:
+    """Add `--unset OPTION` to a command that updates a stored object, whose omitted options keep their values.
+
+    `resets` maps the name of each option that can be unset to the request keys that restore its default. The command
+    receives the keys of the chosen options as `unset`.
+    """
+
+    def keys_of(_context: click.Context, _option: click.Parameter, names: tuple[str, ...]) -> dict[str, object]:
+        return {key: value for name in names for key, value in resets[name].items()}
+
+    return click.option(
+        "--unset",
+        multiple=True,
+        type=click.Choice(list(resets)),
+        callback=keys_of,
+        help="Remove the stored value of this option; repeatable.",
+    )
+
+
+def with_unset(given: Mapping[str, Any], unset: Mapping[str, object]) -> dict[str, Any]:
+    """Return the request keys of the `given` options together with those of `--unset`, which must be others."""
+    if both := sorted(given.keys() & unset.keys()):
+        raise click.UsageError(f"--unset removes {both[0]!r}, which another option sets")
+    return {**given, **unset}

@@ -89,7 +89,11 @@ def _restriction(flag: str, key: str, metavar: str, what: str) -> Callable[[Call
     help="External source of the password, which the masters read on demand: file:NAME, env:NAME,"
     " vault:MOUNT/PATH#FIELD, or helper:NAME for a Docker credential helper. Cluster administrators only.",
 )
-@click.option("--untrusted", is_flag=True, help="Also use the credentials for untrusted runs.")
+@click.option(
+    "--untrusted/--no-untrusted",
+    default=None,
+    help="Allow or deny use by untrusted runs.",
+)
 @click.option("--push", is_flag=True, help="Store the credentials for pushes instead of pulls.")
 @click.option("--new", "is_new", is_flag=True, help="With --push: only add a login; fail instead of replacing one.")
 @_restriction("--repo", "repositories", "REPOSITORY", "this repository")
@@ -104,7 +108,7 @@ def log_in(
     *,
     host: str,
     username: str | None,
-    untrusted: bool,
+    untrusted: bool | None,
     config: Config[ClientConfig],
     fmt: str = "table",
     push: bool = False,
@@ -140,12 +144,8 @@ def _store_push_login(
     fmt: str,
 ) -> None:
     """Store a login for pushes as the secret `push:HOST`, and print the result. `rule` restricts who may use it."""
-    # Omitted restrictions keep their stored values. However, --branch and --tag count as one restriction, so giving
-    # only one of them clears the stored list of the other.
-    restricts_refs = "branches" in rule or "tags" in rule
-    refs: dict[str, list[str]] = {"branches": [], "tags": []} if restricts_refs else {}
     external = {"source": source} if source else {}
-    sent = {**refs, **rule, **external, "value": f"{username}:{password}"}
+    sent = {**rule, **external, "value": f"{username}:{password}"}
     secret = call_cluster(
         config, lambda client: client.put_secret(PUSH_LOGIN + host, sent, is_new=is_new), may_found=True
     )
@@ -162,12 +162,14 @@ def _store_pull_login(
     password: str,
     *,
     source: str | None,
-    untrusted: bool,
+    untrusted: bool | None,
     fmt: str,
 ) -> None:
     """Store the login with which agents pull images from `host`, and print the result."""
     credential = {"source": source} if source else {"password": password}
-    body = {"username": username, **credential, "untrusted": untrusted}
+    body: dict[str, Any] = {"username": username, **credential}
+    if untrusted is not None:
+        body["untrusted"] = untrusted
     login = call_cluster(config, lambda client: client.put_registry(host, body), may_found=True)
     user = login["username"] or username or f"the user of {source}"
     stdio.print_message(f"{login['name']}: images are pulled as {user}, for {_pull_scope(login)}")

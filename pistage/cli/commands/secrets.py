@@ -107,8 +107,8 @@ def _runs_text_without_repositories(secret: Any) -> str:
     The value is read from --file, from standard input or from a hidden prompt. To change only the restrictions, pass
     options without a value; this needs the admin role. Passing --repo or --branch again renews a suspended binding.
 
-    Each repository or each environment can have its own value, with its own restrictions. Use --new to add the value
-    of a second repository. If there are several values, --repo or --environment selects one.
+    Each repository or each environment can have its own value, with its own restrictions. --repo or --environment
+    selects it, and the values of the others stay.
     """,
 )
 @click.argument("name")
@@ -311,7 +311,7 @@ def _selects_value(config: Config[ClientConfig], name: str, body: dict[str, Any]
     values = [one for one in secrets if one["name"] == name]  # the list has an item for each value of a secret
     if any(one.get("environments") for one in values):
         return bool(body.get("environments"))
-    return len(values) > 1  # the repositories have their own values
+    return any(one.get("repositories") for one in values)
 
 
 def _print_outcome(name: str, secret: Any, value: str | None) -> None:

@@ -36,17 +36,20 @@ class EnvironmentCalls(Calls):
         self,
         name: str,
         *,
-        repositories: Sequence[str] = (),
-        branches: Sequence[str] = (),
-        tags: Sequence[str] = (),
-        approved_by: Sequence[str] = (),
+        repositories: Sequence[str] | None = None,
+        branches: Sequence[str] | None = None,
+        tags: Sequence[str] | None = None,
+        approved_by: Sequence[str] | None = None,
         is_shared: bool | None = None,
         repository: str = "",
     ) -> ShownEnvironment:
-        """Replace the rule that restricts deployments to an environment. Without `repositories`, remove the rule."""
-        body: dict[str, object] = {"repositories": list(repositories), "branches": list(branches), "tags": list(tags)}
-        if approved_by:
-            body["approved_by"] = list(approved_by)
+        """Set the rule that restricts deployments to an environment.
+
+        An omitted list keeps its value, and a given one replaces it. `branches` and `tags` count as one list. Empty
+        `repositories` remove the rule.
+        """
+        lists = {"repositories": repositories, "branches": branches, "tags": tags, "approved_by": approved_by}
+        body: dict[str, object] = {key: list(items) for key, items in lists.items() if items is not None}
         if is_shared is not None:
             body["shared"] = is_shared
         # The last two arguments are the keys of `body` that masters before 0.5.0 reject.

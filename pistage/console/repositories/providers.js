@@ -161,7 +161,8 @@ const askLogin = (frame, forge) => ask(inText`Login with ${forge.name}`, () => [
 async function connect(frame, kind, typed, known) {
   const { forge, url, token, app_id, app_key, clone_token, username, password, authority } = typed
   const body = {
-    kind, url, token, app_id, app_key, clone_token, username, password, authority,
+    kind, url, token, app_id, app_key, username, password, authority,
+    clone_token: clone_token ?? '', // the form shows all credentials, so it keeps none
     login: changedLogin(typed, known),
     move: typed.move ? true : undefined,
   }

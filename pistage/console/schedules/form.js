@@ -85,10 +85,10 @@ export function scheduleForm(frame, { schedule = null, source = null, action = n
   const setUp = async () => {
     const { with: sent, ...what } = body()
     const caught = values.mode === 'none' ? 'none' : { mode: values.mode, ...(values.limit && { limit: Number(values.limit) }), ...(values.window && { window: values.window }) }
-    const said = { cron: values.cron, timezone: values.timezone, catch_up: caught, jitter: values.jitter || '0s', once: values.isOnce, with: sent }
-    // A definition with a concurrency group refuses `overlap`, so it is sent only if somebody chose it.
+    const said = { cron: values.cron, timezone: values.timezone, catch_up: caught, jitter: values.jitter || '0s', once: values.isOnce, with: sent, overlap: null }
+    // A definition with a concurrency group refuses `overlap`, so it stays null, the default, unless somebody chose it.
     if (values.overlap !== usualOverlap(values.mode) && !(values.overlap === 'skip' && checked.plan?.concurrency)) said.overlap = values.overlap
-    await send('PUT', `/schedules/${encodeURIComponent(values.name)}`, { ...what, schedule: said }, {}, createIf(!schedule))
+    await send('PUT', `/schedules/${encodeURIComponent(values.name)}`, { start_node: null, ...what, schedule: said }, {}, createIf(!schedule))
     frame.say(inText`Saved ${values.name}`)
     return address(['schedules', values.name])
   }

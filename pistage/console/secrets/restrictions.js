@@ -81,6 +81,10 @@ export function restrictions(frame, { before, suggested, isLogin }) {
       const stored = itemsIn(key, (before?.[key] ?? []).join('\n'))
       if (items.join('\n') !== stored.join('\n')) body[key] = items
     }
+    if (body.branches || body.tags) { // the API takes both as one list
+      body.branches = itemsIn('branches', fields.branches.value)
+      body.tags = itemsIn('tags', fields.tags.value)
+    }
     if (!isLogin && fields.untrusted.checked !== Boolean(before?.untrusted)) body.untrusted = fields.untrusted.checked
     return body
   }

@@ -61,7 +61,7 @@ export function bodyOf(texts, before) {
   const read = (/** @type {string} */ key) => (texts[key] && texts[key] === old?.[key] ? stored?.[key] : READERS[key](texts[key]))
   return {
     [texts.runs]: texts[texts.runs], with: texts.with, inputs: read('inputs'), events: read('events'), when: read('when'), changes: read('changes'),
-    untrusted: { all: true, none: false, forks: FORKS }[texts.trust] ?? read('untrusted'), window_s: read('window_s'),
+    untrusted: { all: true, none: false, forks: FORKS }[texts.trust] ?? read('untrusted'), window_s: read('window_s') ?? null,
   }
 }
 

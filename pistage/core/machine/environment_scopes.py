@@ -52,7 +52,7 @@ SCOPES: Final = "SELECT scope FROM environment WHERE project = ? AND name = ? OR
 # Selects the most recently changed orphan with the name ?2 in the project ?1. `fence` is the log index of its last
 # change. `home_id` is the repository of its last "protected" deployment, or NULL if it has had none. A deployment is
 # protected if the environment has a rule, or if the deployment comes from a default branch.
-_ORPHAN: Final = """
+ORPHAN: Final = """
 SELECT scope, rule, home_id FROM environment WHERE project = ?1 AND name = ?2
 AND NOT EXISTS (SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = scope)
 ORDER BY fence DESC, scope LIMIT 1
@@ -109,7 +109,7 @@ def assign(tx: Transaction, task_id: tuple[str, int], *, may_adopt: bool = False
     scopes = _scopes(tx.db, project, name)
     scope = _preferred_scope(repository, current_scope, scopes)
     is_new_environment = scope not in scopes
-    if is_new_environment and (orphan := tx.db.execute(_ORPHAN, (project, name)).fetchone()):
+    if is_new_environment and (orphan := tx.db.execute(ORPHAN, (project, name)).fetchone()):
         orphan_scope, rule_json, home_id = orphan
         if may_adopt and _is_unclaimed(rule_json, home_id):
             _move(tx, EnvironmentKey(project, name, orphan_scope), scope, is_new_owner=True)
@@ -147,7 +147,7 @@ def prepare_for_rule(
         return find(tx.db, project, name, repository)
     # The repository has no environment of its own yet. It takes over the shared one, or else an orphan.
     own = EnvironmentKey(project, name, repository)
-    orphan = tx.db.execute(_ORPHAN, (project, name)).fetchone()
+    orphan = tx.db.execute(ORPHAN, (project, name)).fetchone()
     if SHARED in scopes:
         _take_over(tx, own, source=SHARED)
     elif orphan:

@@ -6,7 +6,7 @@ of a repository, `SHARED` or `SUBMITTED`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import Annotated, Final
 
@@ -86,33 +86,10 @@ class EnvironmentRule(Frozen):
         """Return whether the rule lists the name `repository`, but means a different repository with that name."""
         return repository in self.repositories and repository_id not in self.repository_ids
 
-    def weakenings(self, new: EnvironmentRule) -> Iterator[str]:
-        """Describe each way in which replacing this rule with `new` may loosen it."""
-        if self.approved_by:
-            added = [one for one in new.approved_by if one not in self.approved_by]
-            if not new.approved_by:
-                yield f"deployments no longer need approval by {' or '.join(self.approved_by)}"
-            elif added:
-                yield f"{' and '.join(added)} may now approve"
-        if self.repositories and (self._lacks_a_repository_of(new) or self._lacks_a_ref_of(new)):
-            yield f"deployments are no longer limited to {self.text}"
-
     @property
     def text(self) -> str:
         """Return a description of the rule, such as "branch main of shop/prices"."""
         return f"{refs_text(self.branches, self.tags) or 'any ref'} of {' or '.join(self.repositories)}"
-
-    def _lacks_a_repository_of(self, other: EnvironmentRule) -> bool:
-        """Return whether `other` allows a repository that this rule does not. A rule without any allows all."""
-        return not other.repositories or any(one not in self.repositories for one in other.repositories)
-
-    def _lacks_a_ref_of(self, other: EnvironmentRule) -> bool:
-        """Return whether `other` may allow a ref that this rule does not. Patterns are compared only as text."""
-        if not self.branches and not self.tags:  # any ref
-            return False
-        if not other.branches and not other.tags:
-            return True
-        return not (set(other.branches) <= set(self.branches) and set(other.tags) <= set(self.tags))
 
 
 def is_environment_name(text: str) -> bool:

@@ -53,7 +53,7 @@ def _rule_change(case: DeploymentCase) -> str:
 def _allowing_command(case: DeploymentCase) -> str:
     """Return a `pistage environment set` command that would allow this run to deploy, for an error hint.
 
-    That command replaces the environment's whole access rule. The suggestion therefore repeats the current rule, and
+    A list in that command replaces the stored one. The suggestion therefore repeats the current rule, and
     adds the run's ref or repository.
 
     If the rule allows neither the ref nor the repository, the command is suggested without options and the admin has to

@@ -29,7 +29,7 @@ async def store_registry_login(
     registry: str,
     login: RegistryLogin,
     *,
-    allows_untrusted: bool,
+    allows_untrusted: bool | None,
     owner: str,
     source: str = "",
     check: Callable[[SecretRule, SecretRule], None] = lambda old, new: None,
@@ -39,15 +39,17 @@ async def store_registry_login(
 
     The callback `check` receives the old and the new access rule of the credentials, and can raise an error to prevent
     the change. `source` says where to fetch the password at the time of use, such as `vault:team/app#password`, or is
-    "" if it is stored. A `create_key` identifies a request that may only create credentials.
+    "" if it is stored. A `create_key` identifies a request that may only create credentials. If `allows_untrusted`
+    is None, the stored setting stays.
 
     Raises PistageError `conflict` if this master has no cluster key to encrypt with, or if a request with a
     `create_key` would replace credentials.
     """
     plaintext = codec.to_json(RegistryLogin, login).encode()
-    rule = SecretRule(allows_untrusted=allows_untrusted, source=source)
 
     def checked(old: SecretRule) -> SecretRule:
+        is_open = old.allows_untrusted if allows_untrusted is None else allows_untrusted
+        rule = SecretRule(allows_untrusted=is_open, source=source)
         check(old, rule)
         return rule
 

@@ -4,21 +4,21 @@ For example, TOKEN may have one value for `staging` and another for `production`
 TOKEN --environment staging`, must select one value. The first matching rule applies:
 
 1. A request that is only allowed to create a secret (`--new`) adds a new value.
-2. If each repository has its own value, the request means the value of the repositories that it names. If they have no
+2. If the values belong to repositories, the request means the value of the repositories that it names. If they have no
    value yet, it adds one.
 3. If the request names environments, it means their value. If they have no value yet, it adds one.
 4. Any other request means the secret's only value, and is refused if there are several.
 
-No change may give a task two values. See "Values of repositories" and "Values of environments" in
+No change may give a task two values, or take a value from an owner that the request does not name.
+See "Values of repositories" and "Values of environments" in
 docs/reference/secrets.md. Each value is identified by its storage key: `NAME`, `NAME#1`, `NAME#2` and so on.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from sqlite3 import Row
 
-from pistage.core.definition.document.findings import Finding
 from pistage.core.machine.secret_values import can_coexist
 from pistage.core.plans.secrets import SecretRule
 from pistage.core.repositories.environments import SHARED
@@ -38,6 +38,11 @@ class SecretValues(Frozen, kw_only=False):
         """Return whether there are several values, and repositories rather than environments own them."""
         return len(self.rules) > 1 and not any(rule.environments for rule in self.rules.values())
 
+    @property
+    def belong_to_repositories(self) -> bool:
+        """Return whether there is a value, and each value is bound to repositories but not to environments."""
+        return bool(self.rules) and all(rule.repositories and not rule.environments for rule in self.rules.values())
+
     def new_key(self) -> str:
         """Return the storage key for another value."""
         key = self.name
@@ -56,7 +61,7 @@ class SecretValues(Frozen, kw_only=False):
         return keys
 
     def key_for_repositories(self, names: Sequence[str], *, has_value: bool) -> str:
-        """Return the key that a request for the repositories `names` changes, if the values `are_per_repository`.
+        """Return the key that a request for the repositories `names` changes, if the values `belong_to_repositories`.
 
         `has_value` says whether the request contains a new secret value. There are three cases:
 
@@ -174,34 +179,19 @@ class SecretValues(Frozen, kw_only=False):
             hint = "edit or remove that value"
         return PistageError(Code.CONFLICT, message, hint=hint)
 
-    def warnings_of_move(self, key: str, environments: Sequence[str]) -> Iterator[Finding]:
-        """Warn if the value `key` moves to other `environments`. The user may have meant to add a second value."""
-        old = self.rules[key].environments if key in self.rules else ()
-        if _is_move(old, environments):
-            message = f"no value was given, so the value of {_joined(old)} has moved to {_joined(environments)}"
-            yield _moved(message, "if each should have its own, move it back and repeat this with a value")
+    def refuse_move(self, owners: Sequence[str], new_owners: Sequence[str], option: str) -> None:
+        """Raise PistageError `conflict` if a stored value would leave all its `owners` for others.
 
-    def warnings_of_repositories(self, key: str, repositories: Sequence[str]) -> Iterator[Finding]:
-        """Warn if the value `key` leaves all its repositories for others, when a second value may have been meant."""
-        old = self.rules[key].repositories if key in self.rules else ()
-        if _is_move(old, repositories):
-            message = f"the secret has moved from {_joined(old)} to {_joined(repositories)}"
-            yield _moved(message, "if each should have its own value, add the missing one with --new")
-
-
-def _is_move(old_owners: Sequence[str], new_owners: Sequence[str]) -> bool:
-    """Return whether a value leaves all its owners for others."""
-    if not old_owners or not new_owners:
-        return False
-    return not _have_any_in_common(old_owners, new_owners)
+        The user has probably meant to add a value. `option` is the option that names such owners.
+        """
+        if owners and new_owners and not _have_any_in_common(owners, new_owners):
+            message = f"this value of the secret {self.name!r} belongs to {_joined(owners)}, which would lose it"
+            hint = f"give {_joined(new_owners)} its own value; or, to share this one, name all of them with {option}"
+            raise PistageError(Code.CONFLICT, message, hint=hint)
 
 
 def _have_any_in_common(names: Sequence[str], others: Sequence[str]) -> bool:
     return not set(names).isdisjoint(others)
-
-
-def _moved(message: str, hint: str) -> Finding:
-    return Finding(severity="warning", code="moved-secret", message=message, hint=hint, line=0, column=0)
 
 
 def _owners(rule: SecretRule) -> str:

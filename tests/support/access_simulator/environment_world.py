@@ -34,7 +34,13 @@ _SECRETS = {
     (_STAGING, REPOSITORY): "test-key",
     (_PRODUCTION, _SIBLING): "api-key",
 }
-_REFS = ({"branches": ["main"]}, {"branches": ["main"], "tags": ["v*"]}, {"branches": ["m*"]}, {"tags": ["v*"]}, {})
+_REFS = (
+    {"branches": ["main"]},
+    {"branches": ["main"], "tags": ["v*"]},
+    {"branches": ["m*"]},
+    {"tags": ["v*"]},
+    {"tags": []},
+)
 _APPROVERS = ([], [], ["role:runner"], ["role:runner"], ["role:editor"], ["eddy", "rita", "rolf"], ["ada", "bea"])
 _ENVIRONMENT = "environments/{name}"
 
@@ -166,7 +172,7 @@ class EnvironmentWorld(World):
         is_shared = self._home.environment(name, path).scope == SHARED
         paths = list(_PATHS) if is_shared and rng.random() < 0.7 else [path]
         body = {"repositories": paths, "approved_by": rng.choice(_APPROVERS)} | rng.choice((*_REFS[:2], *_REFS))
-        await self._put(self._somebody("admin")[0], name, path, body if rng.random() < 0.88 else {})
+        await self._put(self._somebody("admin")[0], name, path, body if rng.random() < 0.88 else {"repositories": []})
 
     async def _put(self, who: Person, name: str, path: str, body: dict[str, Any], *, may_fail: bool = False) -> None:
         """Set a rule. With `shared`, the environment moves to the project or to the repository, and keeps the rest."""
@@ -204,7 +210,7 @@ class EnvironmentWorld(World):
         (who, home), secret = self._somebody("admin"), self._rng.choice(list(_SECRETS.values()))
         name, path = home.owners[secret].name, home.owners[secret].scope or REPOSITORY
         await self._remove(who, name, path)
-        await self._put(who, name, path, {"repositories": [path]} | _REFS[0])
+        await self._put(who, name, path, {"repositories": [path], "approved_by": []} | _REFS[0])
         author = self._a_developer()
         self._forge.by_path[path].push(author, MAIN, Pipeline(own=self._a_step(author, secret), deploys=name))
         await self._announce()

@@ -98,12 +98,16 @@ class ValueWorld(World):
         who, project = self._a_keeper()
         values, paths = self._values[project.name], self._some_paths()
         text = self._a_text() if self._rng.random() < 0.7 else ""
-        chosen = [one for one in values if len(values) == 1 or not one.owners.keys().isdisjoint(paths)]
+        is_only = len(values) == 1 and not (text and paths and values[0].owners)
+        chosen = [one for one in values if is_only or not one.owners.keys().isdisjoint(paths)]
         if not chosen:
             is_valid = bool(text) and (bool(paths) or not values)
         else:
-            takes_from_others = bool(text) and len(values) > 1 and not chosen[0].owners.keys() <= set(paths)
-            is_valid = len(chosen) == 1 and not takes_from_others
+            owners = chosen[0].owners
+            present = {path for path, addition in owners.items() if addition == self._additions[project.name, path]}
+            takes_from_others = bool(text and paths) and not owners.keys() <= set(paths)
+            moves_away = bool(paths and present) and present.isdisjoint(paths) and not text
+            is_valid = len(chosen) == 1 and not takes_from_others and not moves_away
         value = chosen[0] if chosen else _Value("", {})
         owners = self._owners(project, paths) if paths else value.owners
         is_allowed = who.has("editor" if list(owners.items()) == list(value.owners.items()) else "admin", project)

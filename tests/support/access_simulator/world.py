@@ -304,7 +304,7 @@ class World:
 
     async def _set_rule(self, who: Person, project: Project, name: str) -> None:
         branches = self._rng.choice((None, [], ["main"], ["main"], ["topic"]))
-        body = {} if branches is None else {"repositories": [REPOSITORY], "branches": branches}
+        body = {"repositories": []} if branches is None else {"repositories": [REPOSITORY], "branches": branches}
         await self.stage.poll(project)  # as setting a rule does
         await self.stage.receive_tasks()
         if await self._call(who, "PUT environments/{name}", project, name, body) is not None:

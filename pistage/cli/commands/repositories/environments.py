@@ -153,7 +153,9 @@ def _rule_line(shown: Any) -> str:
 
 @environment_verb.command(
     "set",
-    help="""Set which repositories, branches and tags may deploy, and who must approve. This replaces the whole rule.
+    help="""Set which repositories, branches and tags may deploy, and who must approve.
+
+    Settings that you omit keep their values. A list replaces the stored one, and --branch and --tag are one list.
 
     The rule applies whatever a pipeline file says. It also guards the secrets that are set with --environment.
     """,
@@ -162,12 +164,14 @@ def _rule_line(shown: Any) -> str:
 @click.option("--repo", "repositories", multiple=True, metavar="NAME", help="A repository that may deploy; repeatable.")
 @click.option("--branch", "branches", multiple=True, metavar="PATTERN", help="Only these branches; repeatable.")
 @click.option("--tag", "tags", multiple=True, metavar="PATTERN", help="Only these tags; repeatable.")
+@click.option("--any-ref", is_flag=True, help="Remove the branch and tag restrictions.")
 @click.option(
     "--approved-by",
     multiple=True,
     metavar="WHO",
     help="Require an approval by this user, role:ROLE or group:GROUP, other than who started the run; repeatable.",
 )
+@click.option("--no-approval", is_flag=True, help="Remove the approval requirement.")
 @click.option(
     "--shared/--no-shared",
     "is_shared",
@@ -180,22 +184,37 @@ def _rule_line(shown: Any) -> str:
 @stdio.result_option
 @connected()
 async def set_environment(
-    client: Client, *, name: str, is_cleared: bool, fmt: str, is_shared: bool | None = None, **rule: Any
+    client: Client, *, name: str, is_cleared: bool, fmt: str, is_shared: bool | None = None, **rule_options: Any
 ) -> None:
-    # `rule` holds the repeatable options: `repositories`, `branches`, `tags` and `approved_by`.
-    if is_cleared and len(rule["repositories"]) == 1:  # --repo selects the environment, and is no part of a rule
-        [repository] = rule["repositories"]
-        rule["repositories"] = ()
-    else:
-        repository = ""
-    has_rule = any(rule.values())
-    if (is_cleared and has_rule) or (not is_cleared and not has_rule):
-        raise click.UsageError("give either --repo, with any --branch, --tag and --approved-by, or --no-rule")
+    rule = _changes_of_rule(**rule_options)
+    repository = ""
+    if is_cleared:
+        selected = rule.pop("repositories", ())  # --repo selects the environment, and is no part of a rule
+        if rule or len(selected) > 1:
+            raise click.UsageError("--no-rule takes at most one --repo, and no other part of a rule")
+        repository = next(iter(selected), "")
+        rule = {"repositories": ()}
+    elif not rule and is_shared is None:
+        raise click.UsageError("nothing to set: give --repo, --branch, --tag, --approved-by or --no-rule")
     shown = await client.put_environment(name, is_shared=is_shared, repository=repository, **rule)
     stdio.print_message(_rule_line(shown))
     for finding in shown.get("warnings") or []:
         stdio.print_message(findings.line(finding, name), fg="yellow")
     stdio.print_result(shown, fmt=fmt)
+
+
+def _changes_of_rule(*, any_ref: bool, no_approval: bool, **lists: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
+    """Return the lists of a rule that the options name. An empty list removes its restriction."""
+    if any_ref and (lists["branches"] or lists["tags"]):
+        raise click.UsageError("--any-ref cannot be used with --branch or --tag")
+    if no_approval and lists["approved_by"]:
+        raise click.UsageError("--no-approval cannot be used with --approved-by")
+    changes = {key: items for key, items in lists.items() if items}
+    if any_ref:
+        changes["branches"] = ()
+    if no_approval:
+        changes["approved_by"] = ()
+    return changes
 
 
 @environment_verb.command("freeze", help="Hold back all deployments except rollbacks. A running deployment continues.")

@@ -62,7 +62,7 @@ def _credentials(forge: Any) -> str:
 @forge_verb.command(
     "add",
     help="""Add a Git provider after verifying its credentials. Run the command again to replace them, which also
-    renews and tests the login and all webhooks.
+    renews and tests the login and all webhooks. The clone token and the CA certificate stay if you omit them.
 
     URL is the provider's home page. The credentials are stored encrypted and never given to steps. For this command,
     --token-file is the provider's token; pass the Pistage token with --cluster-token-file.
@@ -90,6 +90,7 @@ def _credentials(forge: Any) -> str:
 @click.option("--clone-token-file", type=FILE, help="File with a read-only token that agents use to clone.")
 @click.option("--ca-file", type=FILE, help="File with the provider's CA certificate, in PEM.")
 @click.option("--move", "is_move", is_flag=True, help="The same server has this new URL: keep its repositories.")
+@options.unset_option({"clone-token-file": {"clone_token": ""}, "ca-file": {"authority": ""}})
 @stdio.result_option
 @partial(options.client_options, renamed={"token_file": "--cluster-token-file"})
 def add_forge(
@@ -102,6 +103,7 @@ def add_forge(
     app_id: str | None,
     app_key_file: Path | None,
     clone_token_file: Path | None,
+    unset: dict[str, object],
     ca_file: Path | None,
     config: Config[ClientConfig],
     is_move: bool = False,
@@ -121,9 +123,12 @@ def add_forge(
         "token": read_token_file(forge_token_file) if forge_token_file else "",
         "app_id": app_id or "",
         "app_key": read_secret(app_key_file) if app_key_file else "",
-        "clone_token": read_token_file(clone_token_file) if clone_token_file else "",
-        "authority": read_certificates(ca_file) if ca_file else "",
     }
+    if clone_token_file:
+        body["clone_token"] = read_token_file(clone_token_file)
+    if ca_file:
+        body["authority"] = read_certificates(ca_file)
+    body = options.with_unset(body, unset)
     if is_move:  # older masters reject the key
         body["move"] = True
     # With `lasting`, the call fails with that explanation if the cluster would end together with this command.

@@ -94,6 +94,9 @@ _LASTING = "a repository can start runs at any time"
 @click.option("--username", metavar="USER", help="With --url: user name.")
 @click.option("--password-file", type=FILE, help="With --url: file with the password or token (- for stdin).")
 @click.option("--ca-file", type=FILE, help="With --url: file with the server's CA certificate, in PEM.")
+@options.unset_option(
+    {"poll": {"poll_s": None}, "password-file": {"username": "", "password": ""}, "ca-file": {"authority": ""}}
+)
 @stdio.result_option
 @options.client_options
 def add_repository(
@@ -106,6 +109,7 @@ def add_repository(
     username: str | None,
     password_file: Path | None,
     ca_file: Path | None,
+    unset: dict[str, object],
     config: Config[ClientConfig],
     is_move: bool = False,
     follows: bool = False,
@@ -119,7 +123,14 @@ def add_repository(
     comments: bool | None = None,
     fmt: str = "table",
 ) -> None:
-    body: dict[str, Any] = {"forks": forks, "poll_s": poll_s}
+    settings = {
+        "forks": forks,
+        "poll_s": poll_s,
+        "username": username,
+        "password": read_token_file(password_file) if password_file else None,
+        "authority": read_certificates(ca_file) if ca_file else None,
+    }
+    body = options.with_unset({key: value for key, value in settings.items() if value is not None}, unset)
     if is_move:
         body["move"] = True
     body |= _changed_lists(
@@ -131,8 +142,6 @@ def add_repository(
     )
     flags = {"reuse_merged": reuse_merged, "comments": comments, "waive_second_approval": waive_second_approval}
     body |= {key: flag for key, flag in flags.items() if flag is not None}
-    body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
-    body |= {"authority": read_certificates(ca_file) if ca_file else ""}
     if url is None:
         body["forge"], body["path"] = _forge_and_path(target)
     else:

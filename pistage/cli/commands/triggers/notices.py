@@ -49,7 +49,13 @@ async def list_receivers(client: Client, *, fmt: str) -> None:
     stdio.print_items(await client.fetch_receivers(), columns, fmt=fmt, name="name")
 
 
-@notice_verb.command("add", help="Add a notification channel that posts to URL, or replace the channel of that name.")
+@notice_verb.command(
+    "add",
+    help="""Add a notification channel that posts to URL, or update the channel of that name.
+
+    Options that you omit keep their values, and a repeatable option replaces its list.
+    """,
+)
 @click.argument("name")
 @click.argument("url")
 @click.option(
@@ -91,6 +97,18 @@ async def list_receivers(client: Client, *, fmt: str) -> None:
     is_flag=True,
     help="Let untrusted runs use the channel in `notify`, with their own body.",
 )
+@options.unset_option(
+    {
+        "on": {"on": None},
+        "pipeline": {"pipelines": None},
+        "when-named": {"pipelines": None},
+        "format": {"format": None},
+        "body-file": {"body": ""},
+        "header": {"headers": {}},
+        "secret-file": {"secret": ""},
+        "untrusted": {"allows_untrusted": False},
+    }
+)
 @stdio.result_option
 @options.client_options
 def add_receiver(
@@ -103,6 +121,7 @@ def add_receiver(
     body_file: Path | None,
     headers: tuple[str, ...],
     secret_file: Path | None,
+    unset: dict[str, object],
     config: Config[ClientConfig],
     allows_untrusted: bool = False,
     chat: str | None = None,
@@ -110,7 +129,9 @@ def add_receiver(
 ) -> None:
     if when_named and pipelines:
         raise click.UsageError("--when-named and --pipeline cannot be used together")
-    request: dict[str, Any] = {"url": url, "headers": dict(map(_header, headers))}
+    request: dict[str, Any] = {"url": url}
+    if headers:
+        request["headers"] = dict(map(_header, headers))
     if allows_untrusted:
         request["allows_untrusted"] = True
     if chat:
@@ -123,6 +144,7 @@ def add_receiver(
         request["body"] = read_text(body_file, code=Code.USAGE)
     if secret_file is not None:
         request["secret"] = read_secret(secret_file)
+    request = options.with_unset(request, unset)
     answer = call_cluster(config, lambda client: client.put_receiver(name, request), may_found=True)
     for finding in answer.get("warnings") or []:
         stdio.print_message(findings.line(finding, name), fg="yellow")

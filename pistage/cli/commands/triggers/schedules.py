@@ -94,7 +94,11 @@ async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> Non
 
 
 @cron_verb.command(
-    "add", help="Run a pipeline file, script or action on a schedule. Replaces a schedule of the same name."
+    "add",
+    help="""Run a pipeline file, script or action on a schedule.
+
+    Updates a schedule of the same name. Options that you omit keep their values.
+    """,
 )
 @click.argument("name")
 @click.argument("target", metavar="FILE|ACTION", shell_complete=completion.complete_definition)
@@ -113,6 +117,17 @@ async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> Non
 @click.option("--once", is_flag=True, help="Pause the schedule after its first run.")
 @click.option("--paused", is_flag=True, help="Create the schedule paused.")
 @options.submission_options
+@options.unset_option(
+    {
+        "timezone": {"timezone": None},
+        "overlap": {"overlap": None},
+        "catch-up": {"catch_up": None},
+        "jitter": {"jitter": None},
+        "once": {"once": None},
+        "with": {"with": None},
+        "from": {"start_node": None},
+    }
+)
 @stdio.result_option
 @options.client_options
 def add_schedule(
@@ -124,6 +139,7 @@ def add_schedule(
     start_node: str | None,
     once: bool,
     paused: bool,
+    unset: dict[str, object],
     config: Config[ClientConfig],
     fmt: str = "table",
     run_name: str | None = None,
@@ -133,9 +149,15 @@ def add_schedule(
     parameters = pipeline_files.parameters(pairs, with_files)
     # `said` has the remaining options, such as `cron` and `timezone`, under the names of their API fields.
     schedule: dict[str, Any] = {key: value for key, value in said.items() if value is not None}
-    schedule |= {"enabled": not paused, "once": once}
-    if parameters:
+    if paused:
+        schedule["enabled"] = False
+    if once:
+        schedule["once"] = True
+    if pairs or with_files:
         schedule["with"] = to_request(parameters)
+    if "start_node" in unset:  # the only one of these keys that stands beside `schedule`
+        body = options.with_unset(body, {"start_node": unset.pop("start_node")})
+    schedule = options.with_unset(schedule, unset)
 
     async def put(client: Client) -> Schedule:
         with pipeline_files.naming_file_in_errors(target):

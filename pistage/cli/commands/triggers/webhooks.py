@@ -72,8 +72,8 @@ async def show_webhook(client: Client, *, name: str, fmt: str = "yaml") -> None:
     "add",
     help="""Add a webhook that runs a pipeline file, script or action.
 
-    Replaces a webhook of the same name and keeps its secret, unless that webhook stopped because its creator was
-    removed.
+    Updates a webhook of the same name. Options that you omit keep their values, and a repeatable option replaces its
+    list. The secret stays too, unless the webhook stopped because its creator was removed.
     """,
 )
 @click.argument("name")
@@ -116,6 +116,17 @@ async def show_webhook(client: Client, *, name: str, fmt: str = "yaml") -> None:
     type=click.Path(dir_okay=False, exists=True, path_type=Path),
     help="File with the secret; a trailing newline is ignored. Default: generate and print a secret.",
 )
+@options.unset_option(
+    {
+        "input": {"inputs": {}},
+        "with": {"with": {}},
+        "when": {"when": {}},
+        "untrusted": {"untrusted": False},
+        "event": {"events": []},
+        "changes": {"changes": []},
+        "window": {"window_s": None},
+    }
+)
 @stdio.result_option
 @options.client_options
 def add_webhook(
@@ -131,12 +142,19 @@ def add_webhook(
     changes: tuple[str, ...],
     window_s: float | None,
     secret_file: Path | None,
+    unset: dict[str, object],
     config: Config[ClientConfig],
     fmt: str = "table",
 ) -> None:
     body = pipeline_files.submission(target, parameters=pipeline_files.parameters(pairs, with_files), start_node=None)
-    body |= {"inputs": dict(_pair("--input", one) for one in mapped), "when": _wanted("--when", when)}
-    body["events"] = [event.strip() for listed in events for event in listed.split(",")]
+    if with_files:  # a file without parameters replaces the stored ones too
+        body.setdefault("with", {})
+    if mapped:
+        body["inputs"] = dict(_pair("--input", one) for one in mapped)
+    if when:
+        body["when"] = _wanted("--when", when)
+    if events:
+        body["events"] = [event.strip() for listed in events for event in listed.split(",")]
     if changes:
         body["changes"] = list(changes)
     if untrusted:
@@ -145,6 +163,7 @@ def add_webhook(
         body["window_s"] = window_s
     if secret_file is not None:
         body["secret"] = read_secret(secret_file)
+    body = options.with_unset(body, unset)
 
     async def put(client: Client) -> tuple[Webhook, str | None]:
         # The client generates the secret, so that a lost response does not lose it.
@@ -162,7 +181,7 @@ def add_webhook(
         f"webhook {name}: POST {webhook['path']} for {which}, signed as X-Hub-Signature-256 or X-Pistage-Signature-256"
     )
     if not webhook["is_new"]:
-        stdio.print_message(f"it replaces the previous webhook {name}")
+        stdio.print_message(f"it updates the previous webhook {name}")
     if new_secret is not None:
         stdio.print_message("the secret, which is not shown again:")
     stdio.print_result({**webhook, "secret": new_secret}, fmt=fmt, text=new_secret)

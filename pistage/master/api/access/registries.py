@@ -64,7 +64,8 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
     )
     @summary("""Store or replace a registry login: {"username", "password", "untrusted"}. `{name}` is the host, with
     its port if it has one. Agents use the login to pull the images of trusted runs, and with `untrusted` also those
-    of untrusted runs. Only an admin can change `untrusted`. With `If-None-Match: *`, no login is replaced.""")
+    of untrusted runs. Only an admin can change `untrusted`, which stays if omitted. With `If-None-Match: *`, no login
+    is replaced.""")
     async def put(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, RegistryLoginBody, expected=_EXPECTED)
         return await self._store(request, StoredLogin(username=sent.username, password=sent.password), sent)

@@ -25,6 +25,8 @@ async def repository_restrictions_in(replica: Replica, body: SecretBody, project
     """Validate the repositories, branches and tags in `body`, and return them as `SecretRule` fields."""
     lists = {"repositories": body.repositories, "branches": body.branches, "tags": body.tags}
     fields = {name: tuple(dict.fromkeys(items)) for name, items in lists.items() if items is not None}
+    if "branches" in fields or "tags" in fields:  # they are one list, so that naming only branches narrows the rule
+        fields = {"branches": (), "tags": ()} | fields
     for pattern in (*(body.branches or ()), *(body.tags or ())):
         if not is_ref_pattern(pattern):
             raise PistageError(Code.INVALID, f"{pattern!r} is not a valid branch or tag pattern", hint=REF_PATTERNS)

@@ -17,11 +17,13 @@ from typing import Final
 from aiohttp import web
 
 from pistage.api_types.requests.secrets import SecretBody
+from pistage.core.repositories.environments import SHARED, SUBMITTED
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets import environment_grants
 from pistage.master.secrets.secret_values import SecretValues
 from pistage.master.state.queries import secret_queries
+from pistage.master.state.queries.repositories import repository_queries
 
 NOT_SELECTED: Final = ""  # takes the place of a storage key if the query parameters select no value
 
@@ -55,13 +57,40 @@ def key_selected_by_body(values: SecretValues, body: SecretBody, environments: S
     If they have no value yet and the body has one, this may be a new key.
     """
     has_value = bool(body.value or body.source)
-    if values.are_per_repository and body.repositories:
+    may_add = has_value and values.belong_to_repositories and not body.environments
+    if body.repositories and (values.are_per_repository or may_add):
         return values.key_for_repositories(body.repositories, has_value=has_value)
     if values.rules and body.environments and not values.are_per_repository:
         existing_keys = values.of_environments(body.environments, body.repositories or (), environments)
         return values.key_to_set(existing_keys, may_add=has_value)
     # The body selects no value, so there must be at most one. A new secret is stored under its plain name.
     return values.only(list(values.rules) or [values.name])
+
+
+async def refuse_loss(replica: Replica, project: str, values: SecretValues, key: str, body: SecretBody) -> None:
+    """Raise PistageError `conflict` if a request that names other owners would replace or move the value `key`.
+
+    A repository or environment that was removed loses nothing.
+    """
+    rule = values.rules.get(key)
+    if rule is None:
+        return
+    async with replica.reader.snapshot() as snapshot:
+        stored = await repository_queries.of_project(snapshot, project)
+        bound = await secret_queries.environments(snapshot, project, rule.environments)
+        requested = await secret_queries.environments(snapshot, project, body.environments or ())
+    repositories = [one.name for one in stored if one.id in rule.repository_ids]
+    environments = [row for row in bound if row["identity"] in rule.environment_ids]
+    if not (body.value or body.source):
+        values.refuse_move(repositories, body.repositories or (), "--repo")
+        values.refuse_move([row["name"] for row in environments], body.environments or (), "--environment")
+        return
+    if repositories and body.repositories:
+        values.refuse_if_shared(key, body.repositories)
+    elif body.repositories and body.environments is None:
+        values.refuse_move(_repositories_of(environments), body.repositories, "--repo")
+    elif not rule.environments and body.repositories is None:
+        values.refuse_move(repositories, _repositories_of(requested), "--repo")
 
 
 def keys_to_delete(values: SecretValues, selected_key: str) -> list[str]:
@@ -81,3 +110,9 @@ def refuse_to_delete_shared(request: web.Request, name: str, values: SecretValue
     # If the value belongs to an environment, ?repository= only says whose environment is meant.
     if "repository" in request.query and not values.rules[key].environments:
         values.refuse_if_shared(key, request.query.getall("repository"))
+
+
+def _repositories_of(environments: Sequence[Row]) -> list[str]:
+    """Return the repositories that own `environments`, or nothing if one of them belongs to no repository."""
+    scopes = [row["scope"] for row in environments]
+    return scopes if {SHARED, SUBMITTED}.isdisjoint(scopes) else []

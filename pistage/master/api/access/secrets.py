@@ -29,7 +29,6 @@ from pistage.api_types.secrets import SealedAnew, ShownSecret
 from pistage.config.services import MasterConfig
 from pistage.core import limits
 from pistage.core.commands import AuditEntry, versions
-from pistage.core.definition.document.findings import Finding
 from pistage.core.plans.registries import check_registry_username, registry_host
 from pistage.core.plans.secrets import PUSH_LOGIN, SECRET_NAME, SecretRule, secret_uses_of
 from pistage.errors import Code, PistageError
@@ -44,6 +43,7 @@ from pistage.master.api.access.secret_selection import (
     key_selected_by_body,
     keys_to_delete,
     load_selection,
+    refuse_loss,
     refuse_to_delete_shared,
 )
 from pistage.master.api.callers import Callers
@@ -57,7 +57,7 @@ from pistage.master.api.views.secrets import secret_view
 from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
 from pistage.master.consensus.replica import Replica
-from pistage.master.planning.planner import Planner, finding_view
+from pistage.master.planning.planner import Planner
 from pistage.master.repositories.provider_tokens import ProviderTokenIssuer
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets import environment_grants
@@ -234,10 +234,10 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     restricts it to steps of these registered actions, `agents` to agents with these labels, and `approved_by` to
     tasks that one of these users approved. With `untrusted`, untrusted runs get it too. Only an admin can change
     anything but the value. The name push:HOST is the login with which builds push to a registry: its value is
-    USER:PASSWORD, or USER: beside a `source`, and it takes no `actions` or `untrusted`. A value for other environments
-    is stored beside the existing ones. With `If-None-Match: *`, no value is replaced, and one for other repositories is
-    added too. If there are several values, `environments`, `repositories`, ?environment_id= or ?repository_id= must
-    select the one to change.""")
+    USER:PASSWORD, or USER: beside a `source`, and it takes no `actions` or `untrusted`. `branches` and `tags` are one
+    list. A value for other environments or repositories is stored beside the existing ones. With `If-None-Match: *`,
+    no value is replaced. If there are several values, `environments`, `repositories`, ?environment_id= or
+    ?repository_id= must select the one to change.""")
     async def put(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = secret_name(request.match_info["name"])
@@ -274,16 +274,13 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
                 key = values.new_key()
             else:
                 key = key_selected_by_body(values, body, environments)
+                await refuse_loss(self.replica, project, values, key, body)
             change_rule = partial(self._apply_change, request, change, values, key)
             await self.secrets.put(
                 project, key, value, change_rule, owner, is_renewal=is_renewal, create_key=create_key
             )
 
-        # Warn if the value has moved to other environments or repositories. The user may have meant to add a value.
-        findings = [*values.warnings_of_move(key, body.environments or ())]  # covers only the environments
-        if selected_key == NOT_SELECTED:  # a request that selects a value by id means that very value
-            findings += values.warnings_of_repositories(key, body.repositories or ())
-        return http.answer(await self._load_view_with_warnings(project, key, body, findings))
+        return http.answer(await self._load_view_with_warnings(project, key, body))
 
     def _apply_change(
         self, request: web.Request, change: _RuleChange, values: SecretValues, key: str, old_rule: SecretRule
@@ -309,13 +306,10 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         async with self.replica.reader.single() as snapshot:
             return await create_only_queries.has_created(snapshot, create_key)
 
-    async def _load_view_with_warnings(
-        self, project: str, key: str, body: SecretBody, findings: Iterable[Finding]
-    ) -> ShownSecret:
+    async def _load_view_with_warnings(self, project: str, key: str, body: SecretBody) -> ShownSecret:
         approvers = tuple(dict.fromkeys(body.approved_by or ()))
         async with self.replica.reader.single() as snapshot:
             warnings = await unknown_approvers(snapshot, project, approvers, "approved_by")
-        warnings += map(finding_view, findings)
         shown = await self._load_view(project, key)
         warnings += await branch_warnings(
             self.replica, self.watcher, project, shown["repositories"], body.branches or ()

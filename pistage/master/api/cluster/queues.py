@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from typing import Final
 
@@ -25,8 +26,11 @@ from pistage.master.web.permissions import Permission
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
 
 
-class QueueHandlers(ClientHandlers, kw_only=False):
+class QueueHandlers(ClientHandlers, kw_only=False, dict=True):
     """The routes under /api/v1/queues, which list and configure queues."""
+
+    def __post_init__(self) -> None:
+        self._change_lock = asyncio.Lock()  # held from reading a queue until the change is stored
 
     @Route("GET", "/api/v1/queues", Permission.USER, By.READ, answers={200: PageOf(Queue)})
     @summary(
@@ -52,17 +56,22 @@ class QueueHandlers(ClientHandlers, kw_only=False):
         needs_body=False,
         answers={200: Queue},
     )
-    @summary("""Set a queue: {"priority", "limit" for each project, "placing"}; a key that is omitted gets its
-    default. "allows_untrusted" is initially false, and keeps its value if omitted.""")
+    @summary("""Set a queue: {"priority", "limit" for each project, "placing", "allows_untrusted"}. An omitted key keeps
+    its value. "allows_untrusted" is initially false.""")
     async def put(self, request: web.Request) -> web.Response:
         name = _name_in(request)
         expected = (
             f'{{"priority": 0 to {PRIORITY_MAX}, "limit": number of runs or null, "placing": "spread" or "pack"}}'
         )
         sent = await bodies.read(request, QueueBody, expected=expected)
-        queue = QueueSettings(name=name, priority=sent.priority, limit=sent.limit, placing=sent.placing)
-        command = PutQueue(queue=queue, allows_untrusted=sent.allows_untrusted, create_key=create_key_of(request))
-        await self.replica.propose(command)
+        async with self._change_lock:
+            async with self.replica.reader.snapshot() as snapshot:
+                queues = await scheduler_queries.queues(snapshot)
+            stored = next((settings for settings, *_ in queues if settings.name == name), QueueSettings(name=name))
+            sent = sent.with_stored(priority=stored.priority, limit=stored.limit, placing=stored.placing)
+            queue = QueueSettings(name=name, priority=sent.priority, limit=sent.limit, placing=sent.placing)
+            command = PutQueue(queue=queue, allows_untrusted=sent.allows_untrusted, create_key=create_key_of(request))
+            await self.replica.propose(command)
         return await self._answer(name)
 
     @Route("DELETE", "/api/v1/queues/{name}", Permission.OPERATOR, By.LEADER, answers={204: None})

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import shlex
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from sqlite3 import Row
 from typing import Final
@@ -33,7 +33,6 @@ from pistage.core.commands import (
     RetryRun,
     versions,
 )
-from pistage.core.definition.document.findings import Finding
 from pistage.core.machine.environment_scopes import EnvironmentKey
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.model import State
@@ -56,7 +55,6 @@ from pistage.master.api.repositories import rollback_targets
 from pistage.master.api.views.approver_warnings import unknown_approvers
 from pistage.master.api.views.branch_warnings import branch_warnings
 from pistage.master.api.views.runs import WhyWaiting
-from pistage.master.planning.planner import finding_view
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
@@ -70,13 +68,16 @@ _COMMITS_MAX: Final = 50
 _COMMITS_TIMEOUT_S: Final = 20.0
 
 
-class EnvironmentHandlers(ClientHandlers, kw_only=False):
+class EnvironmentHandlers(ClientHandlers, kw_only=False, dict=True):
     """The routes under /api/v1/environments, and the route that lists the commits of a deployment."""
 
     watcher: Watcher
     why_waiting: WhyWaiting
     # Unused, but part of the released constructor. A rollback checks no disk space, because it may use the reserve.
     refuse_unless_space: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self._change_lock = asyncio.Lock()  # held from reading a rule until the change is stored
 
     @Route(
         "GET",
@@ -105,9 +106,9 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         return await self._environment_response(request, _repository_in(request))
 
     async def _environment_response(
-        self, request: web.Request, repository: str, rule: EnvironmentRule | None = None, weakenings: Iterable[str] = ()
+        self, request: web.Request, repository: str, rule: EnvironmentRule | None = None
     ) -> web.Response:
-        """Respond with the environment, and with warnings about a new `rule` and the ways in which it is weaker."""
+        """Respond with the environment, and with warnings about a new `rule`."""
         async with self.replica.reader.snapshot() as snapshot:
             project = self.callers.project_of(request)
             name = request.match_info["name"]
@@ -115,11 +116,6 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             warnings = await unknown_approvers(snapshot, project, rule.approved_by if rule else (), "approved_by")
         if rule is not None:
             warnings += await branch_warnings(self.replica, self.watcher, project, rule.repositories, rule.branches)
-        hint = "this replaces the whole rule, so repeat the options that you want to keep"
-        warnings += (
-            finding_view(Finding(severity="warning", code="weaker-rule", message=one, hint=hint, line=0, column=0))
-            for one in weakenings
-        )
         return http.answer(shown | {"warnings": warnings})
 
     @Route(
@@ -132,8 +128,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         body=EnvironmentBody,
         answers={200: ShownEnvironment},
     )
-    @summary("""Replace the deployment rule: {"repositories", "branches", "tags", "approved_by", "shared"}. {} removes
-    the rule.""")
+    @summary("""Set the deployment rule: {"repositories", "branches", "tags", "approved_by", "shared"}. An omitted key
+    keeps its value, and `branches` and `tags` count as one list. {"repositories": []} removes the rule.""")
     async def put(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, EnvironmentBody, expected='{"repositories": […], "branches": […]}')
         name = request.match_info["name"]
@@ -142,23 +138,22 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             raise PistageError(Code.INVALID, message, hint=ENVIRONMENT_NAMES)
         project = self.callers.project_of(request)
         repository = _repository_in(request)
-        rule = _rule_of(sent)
-        _refuse_conflicting_repositories(rule, repository, is_shared=sent.shared)
-        command = PutEnvironment(
-            project=project,
-            name=name,
-            rule=rule,
-            repository=repository,
-            is_shared=sent.shared,
-            create_key=create_key_of(request),
-        )
-        result = (await self.replica.propose(command)).value
-        # The result omits the old rule while some masters run an older release.
-        old_rule = codec.from_json(EnvironmentRule, str(result.get("replaced", "{}")))
-        weakenings = old_rule.weakenings(rule)  # one sentence for each way in which the new rule may allow more
+        async with self._change_lock:
+            async with self.replica.reader.snapshot() as snapshot:
+                rule = _rule_of(await _with_stored_rule(snapshot, project, name, repository, sent))
+            _refuse_conflicting_repositories(rule, repository, is_shared=sent.shared)
+            command = PutEnvironment(
+                project=project,
+                name=name,
+                rule=rule,
+                repository=repository,
+                is_shared=sent.shared,
+                create_key=create_key_of(request),
+            )
+            await self.replica.propose(command)
         # The name alone may be ambiguous. Without `?repository=`, select the environment by a repository of its rule.
         shown_repository = repository or next(iter(rule.repositories), "")
-        return await self._environment_response(request, shown_repository, rule, weakenings)
+        return await self._environment_response(request, shown_repository, rule)
 
     @Route("DELETE", _ENVIRONMENT_PATH, Permission.ADMIN, By.LEADER, query="repository", answers={204: None})
     @summary("Delete an environment with its rule and history. 409 while a deployment to it is waiting or running.")
@@ -404,6 +399,21 @@ def _repository_in(request: web.Request) -> str:
 
 def _commit_views(commits: Sequence[tuple[str, str, str]]) -> list[DeployedCommit]:
     return [{"commit": one, "author": author, "subject": text} for one, author, text in commits]
+
+
+async def _with_stored_rule(
+    snapshot: Snapshot, project: str, name: str, repository: str, sent: EnvironmentBody
+) -> EnvironmentBody:
+    """Complete a request with the parts of the environment's rule that it omits."""
+    row = await environment_queries.to_configure(snapshot, project, name, {*sent.repositories, repository} - {""})
+    if row is None:
+        return sent
+    # Storing a rule binds its names to today's repositories. Only a request that names them may admit a namesake.
+    removed = await environment_queries.removed_repositories(snapshot, row)
+    if removed and "repositories" not in sent.model_fields_set:
+        message = f"the rule of {name!r} names the repository {removed[0]}, which was removed"
+        raise PistageError(Code.CONFLICT, message, hint="name all repositories that may deploy with --repo")
+    return sent.with_stored_rule(codec.from_json(EnvironmentRule, row["rule"]))
 
 
 def _rule_of(sent: EnvironmentBody) -> EnvironmentRule:

@@ -83,6 +83,8 @@ class ForgeConnection(Mutable):
         `known` is the provider that is stored under this name, if any. `stack` undoes creations after an error.
         """
         predecessor = await self._find_predecessor(known)
+        if predecessor is not None:
+            await self._keep_omitted(predecessor)
         requested_login = self._requested_login(predecessor)
         # A login needs TLS and a public URL, for example, and only one provider may have one.
         groups = requested_login.groups if requested_login else None
@@ -132,6 +134,26 @@ class ForgeConnection(Mutable):
             hint = "if it is the same server at a new address, confirm that (--move); otherwise add another provider"
             raise PistageError(Code.CONFLICT, message, hint=hint)
         return known if self.is_move else None
+
+    async def _keep_omitted(self, predecessor: Forge) -> None:
+        """Keep the CA certificate and the clone token unless the request names them.
+
+        Without its clone token, a provider would give agents the main token, which can push.
+        """
+        given = self.sent.model_fields_set
+        if "authority" not in given:
+            self.forge = replace(self.forge, authority=predecessor.authority)
+        if not predecessor.has_clone_token or "clone_token" in given or self.sent.password:
+            return
+        hint = "give --clone-token-file, or remove it with --unset clone-token-file"
+        if self.is_move:
+            raise PistageError(Code.CONFLICT, "the stored clone token is not sent to a new address", hint=hint)
+        try:
+            stored = (await self.remotes.load_forge(self.project, self.name)).credentials
+        except PistageError as error:
+            raise PistageError(Code.CONFLICT, f"cannot keep the clone token: {error.message}", hint=hint) from None
+        self.forge = replace(self.forge, has_clone_token=True)
+        self.credentials = replace(self.credentials, clone_token=stored.clone_token)
 
     def _requested_login(self, predecessor: Forge | None) -> ForgeLoginBody | None:
         """Return the login in the request. Without one, a move requests the stored login again, at the new URL."""
@@ -280,8 +302,6 @@ class ForgeConnection(Mutable):
 
     def _warn_of_losses(self, known: Forge) -> None:
         """Warn of what the stored provider had and the new settings lack, and of old tokens that stay valid."""
-        if known.has_clone_token and not self.forge.has_clone_token:
-            self.warnings.append("the clone token was removed, because none was given")
         # From this command version on, the cluster renews each repository's webhook itself.
         renews_hooks = self.store.replica.command_version >= versions.RECONNECTS_SINCE
         has_lost_app_hook = known.hook_url and not self.forge.hook_url

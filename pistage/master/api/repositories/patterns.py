@@ -7,6 +7,7 @@ To "follow" a pattern such as `shop/*` means that the leader adds each matching 
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections.abc import Sequence
 from typing import Final
@@ -74,7 +75,7 @@ class PatternHandlers(ClientHandlers, kw_only=False):
 
     @Route("PUT", _FOLLOWED, Permission.OPERATOR, By.LEADER, query="project", body=RepositoryBody, answers={204: None})
     @summary("""Follow a pattern in ?project=: add each matching repository as it appears, unless it was removed. The
-    body is that of a repository, with the pattern as its {"path"}.""")
+    body is that of a repository, with the pattern as its {"path"}. Omitted keys keep their values.""")
     async def follow(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = request.match_info["name"]
@@ -92,7 +93,7 @@ class PatternHandlers(ClientHandlers, kw_only=False):
             raise PistageError(Code.NOT_FOUND, message, hint="check the name, and give the credentials access to one")
         # These are Pistage users: the caller, and then any others who created the caller's API token.
         owners = (self.callers.owner_of(request), *self.callers.known_by_of(request, self.replica.command_version))
-        followed = FollowedPattern(pattern=pattern, owner_id=owner_id, owners=owners, request=sent.model_dump_json())
+        followed = FollowedPattern(pattern=pattern, owner_id=owner_id, owners=owners, request=_settings_text(sent))
         await self._replace(request, pattern, followed)
         return web.Response(status=204)
 
@@ -113,6 +114,9 @@ class PatternHandlers(ClientHandlers, kw_only=False):
             if new is not None:
                 if is_create_only(request) and is_followed:
                     raise already_exists("pattern", pattern)
+                if is_followed:
+                    stored = next(one for one in forge.followed if one.pattern == pattern)
+                    new = replace(new, request=json.dumps(json.loads(stored.request) | json.loads(new.request)))
                 # The new pattern goes first, because a repository gets the settings of the first pattern that matches.
                 followed = (new, *followed)
             elif not is_followed:
@@ -193,6 +197,12 @@ class PatternFollower(Frozen, kw_only=False):
             # There is no HTTP request from which to build the audit log entry, so supply this fixed entry.
             with self.audit.witnessed_by(RequestAuditEntry(lambda _: entry)):
                 await self.setup.add_at_forge(addition)
+
+
+def _settings_text(sent: RepositoryBody) -> str:
+    """Return the settings that a request names, as JSON. Null names none, except that it stops polling."""
+    given = sent.model_dump(exclude_unset=True)
+    return json.dumps({key: value for key, value in given.items() if value is not None or key == "poll_s"})
 
 
 def _is_owner_listed(followed: FollowedPattern, listed: Sequence[ForgeLocation]) -> bool:

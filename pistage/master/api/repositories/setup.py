@@ -169,7 +169,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     )
     @summary("""Add or repair a repository: {"forge", "path"}, or for cluster administrators {"url", "username",
     "password", "authority"}; "poll_s", "forks", "untrusted_branches", "untrusted_authors", "token_write",
-    "token_branches", "token_tags", "reuse_merged", "waive_second_approval", "comments".
+    "token_branches", "token_tags", "reuse_merged", "waive_second_approval", "comments". Omitted keys keep their values.
     Creates and tests its webhook, and lints the files of its default branch. Its address
     changes with "move": true, or if the server no longer has it at the previous address.""")
     async def put(self, request: web.Request) -> web.Response:
@@ -189,7 +189,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
                 name=name,
                 owner=self.callers.owner_of(request),
                 known_by=self.callers.known_by_of(request, self.replica.command_version),
-                sent=sent,
+                sent=sent if known is None else await self._with_stored(sent, known),
                 known=known,
                 create_key=await checked_create_key(self.replica, request, "repository", exists=known is not None),
             )
@@ -302,6 +302,23 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
                 warnings += await self._remove_old_hook(addition)
             hook = await self._add_with_own_hook(addition, settings, at_forge, can_test=access.can_test)
         return {"hook": hook, "warnings": warnings}
+
+    async def _with_stored(self, sent: RepositoryBody, known: StoredRepository) -> RepositoryBody:
+        """Complete a request with the poll interval, CA certificate and login that it omits.
+
+        The certificate and the login stay only at the same URL, so that the password never reaches another server.
+        """
+        settings = known.settings
+        if sent.forge != settings.forge:
+            return sent
+        sent = sent.with_stored(poll_s=settings.poll_s)
+        if not sent.url or checked_url(sent.url) != settings.url:
+            return sent
+        sent = sent.with_stored(authority=settings.authority)
+        if {"username", "password"} <= sent.model_fields_set:
+            return sent
+        login = await self.remotes.credentials_of(known)
+        return sent.with_stored(username=login.username, password=login.password)
 
     async def _add_by_url(self, addition: RepositoryAddition) -> AddedRepository:
         """Store a repository of a plain Git server, and return the `hook` and `warnings` of the response."""

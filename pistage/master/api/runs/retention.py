@@ -60,8 +60,8 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         answers={200: Retention},
     )
     @summary("""Set how long the logs of {name}, or of all other pipelines ("*"), are stored: {"age_s", "bytes_max",
-    "runs_max"}. A key that is omitted gets its default: 90 days, and no limit of size or number. null means no
-    limit. {"history_age_s", "history_runs_max"} limit the runs themselves, which are otherwise stored forever.""")
+    "runs_max"}. An omitted key keeps its value, and null means no limit.
+    {"history_age_s", "history_runs_max"} limit the runs themselves, which are otherwise stored forever.""")
     async def put(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = _name_in(request)
@@ -69,7 +69,6 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             settings = await retention_queries.retention_settings(snapshot)
             current_bounds = settings.of((project, name))
-        # The two `history_*` limits keep their current values if the body omits them. Other keys get their defaults.
         command = PutRetention(
             project=project, name=name, retention=sent.bounds(current_bounds), create_key=create_key_of(request)
         )

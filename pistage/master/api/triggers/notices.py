@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from sqlite3 import Row
 from typing import Final
 
@@ -32,7 +33,7 @@ from pistage.core.notices import (
 )
 from pistage.errors import Code, PistageError
 from pistage.master.api import dependents
-from pistage.master.api.create_only import create_key_of
+from pistage.master.api.create_only import create_key_of, is_create_only
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import page
@@ -55,12 +56,15 @@ _EXPECTED: Final = (
 )
 
 
-class NoticeHandlers(ClientHandlers, kw_only=False):
+class NoticeHandlers(ClientHandlers, kw_only=False, dict=True):
     """The routes under /api/v1/notices, which manage channels, and the route that lists a run's notifications."""
 
     credentials: Credentials
     outbound_http: OutboundHttp
     notifier: Notifier
+
+    def __post_init__(self) -> None:
+        self._change_lock = asyncio.Lock()  # held from reading a channel until the change is stored
 
     @Route("GET", "/api/v1/notices", Permission.VIEWER, By.READ, answers={200: PageOf(ReceiverAnswer)})
     @summary("""List notification channels. Shows only the host of each URL and the names of headers, and no
@@ -76,7 +80,8 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
     )
     @summary("""Set the channel {name}: {"url", "on", "pipelines", "format" or "body", "headers", "secret",
     "allows_untrusted"}. "pipelines" null means all, [] only those whose pipeline file names it. A chat service's URL
-    sets the default "format". Replaces all earlier settings.""")
+    sets the default "format". An omitted key keeps its value. "format" and "body" count as one setting, and stored
+    "headers" are never sent to another URL.""")
     async def put(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         project = self.callers.project_of(request)
@@ -86,10 +91,34 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
                 Code.INVALID, f"the name of the channel {problem or 'is a URL'}", hint="give it another name"
             )
         sent = await bodies.read(request, ReceiverBody, expected=_EXPECTED)
+        async with self._change_lock:
+            async with self.replica.reader.snapshot() as snapshot:
+                rows = [row for row in await notice_queries.receivers(snapshot, project) if row["name"] == name]
+            stored = codec.from_json_or_none(Receiver, rows[0]["spec"]) if rows else None
+            if stored is not None and not is_create_only(request):
+                sent = await self._with_stored_credentials(_with_stored(sent, stored), stored)
+            return await self._store(request, name, sent, stored)
+
+    async def _with_stored_credentials(self, sent: ReceiverBody, stored: Receiver) -> ReceiverBody:
+        """Complete a request with the headers and the signing key that it omits."""
+        keeps_headers = bool(stored.headers) and "headers" not in sent.model_fields_set
+        keeps_secret = bool(stored.secret) and "secret" not in sent.model_fields_set
+        if not (keeps_headers or keeps_secret):
+            return sent
+        revealed = await self.credentials.revealed(stored)
+        if keeps_headers and revealed.url != sent.url:  # whoever may edit the channel could otherwise read them
+            message = "the channel's stored headers are not sent to another URL"
+            raise PistageError(Code.CONFLICT, message, hint="give --header again, or remove them with --unset header")
+        return sent.with_stored(headers=dict(revealed.headers), secret=revealed.secret)
+
+    async def _store(
+        self, request: web.Request, name: str, sent: ReceiverBody, stored: Receiver | None
+    ) -> web.Response:
+        project = self.callers.project_of(request)
         receiver = sent.receiver
         self._refuse_invalid(receiver)
         if sent.format is None and not sent.body and self.replica.command_version >= versions.CHATS_SINCE:
-            receiver = replace(receiver, format=await self._format_at(sent.url, project, name))
+            receiver = replace(receiver, format=_format_at(sent.url, stored))
         command = PutReceiver(
             project=project,
             owner=self.callers.owner_of(request),
@@ -107,21 +136,6 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
             finding = Finding(severity="warning", code="bad-body", message=f"the body {mistake}", path="body")
             shown["warnings"] = [finding_view(finding)]
         return http.answer(shown)
-
-    async def _format_at(self, url: str, project: str, name: str) -> NoticeFormat:
-        """Choose the default message format for a notification channel, based on the channel's `url`.
-
-        Some URLs may expect either a chat service's format or plain JSON. A new channel with such a URL gets the chat
-        format. An existing channel that uses plain JSON keeps it as long as its host is unchanged, so that setting up
-        the same channel again does not change its messages.
-        """
-        async with self.replica.reader.snapshot() as snapshot:
-            rows = [row for row in await notice_queries.receivers(snapshot, project) if row["name"] == name]
-        old: Receiver | None = codec.from_json_or_none(Receiver, rows[0]["spec"]) if rows else None
-        if old is None or old.body or old.format != "json":
-            return format_at(url, is_new=True)
-        has_same_host = redacted_url(old.url) == redacted_url(url)
-        return format_at(url, is_new=not has_same_host)
 
     def _refuse_invalid(self, receiver: Receiver) -> None:
         """Raise one error that lists all problems in a channel's settings. A `problem_of…` is None if there is none."""
@@ -186,6 +200,29 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
             return await page(snapshot, await runs.notices_of(snapshot, run_id))
+
+
+def _with_stored(sent: ReceiverBody, stored: Receiver) -> ReceiverBody:
+    """Complete a request with the stored settings that it omits, apart from the credentials."""
+    if sent.model_fields_set.isdisjoint({"format", "body"}):
+        keeps_format = stored.format != "json" and redacted_url(stored.url) == redacted_url(sent.url)
+        sent = sent.with_stored(body=stored.body, format=stored.format if keeps_format else None)
+    return sent.with_stored(
+        on=list(occasions_of(stored)), pipelines=stored.pipelines, allows_untrusted=stored.allows_untrusted
+    )
+
+
+def _format_at(url: str, old: Receiver | None) -> NoticeFormat:
+    """Choose the default message format for a notification channel, based on the channel's `url`.
+
+    Some URLs may expect either a chat service's format or plain JSON. A new channel with such a URL gets the chat
+    format. An `old` channel that uses plain JSON keeps it as long as its host is unchanged, so that setting up the
+    same channel again does not change its messages.
+    """
+    if old is None or old.body or old.format != "json":
+        return format_at(url, is_new=True)
+    has_same_host = redacted_url(old.url) == redacted_url(url)
+    return format_at(url, is_new=not has_same_host)
 
 
 async def _stop_reason(snapshot: Snapshot, row: Row) -> str:

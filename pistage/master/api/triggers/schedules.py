@@ -8,7 +8,9 @@ a schedule had no successful run.
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from collections.abc import Mapping
+from sqlite3 import Row
+from typing import Any, Final
 
 from aiohttp import web
 
@@ -17,11 +19,13 @@ from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.requests.triggers import ScheduleBody
 from pistage.api_types.triggers import CrontabTimes, Fire, ScheduledRun
 from pistage.api_types.triggers import Schedule as ScheduleAnswer
+from pistage.core import codec
 from pistage.core.commands import DeleteSchedule, EnableSchedule, PutSchedules
-from pistage.core.cron import Schedule, cron_step_warnings, parse_cron
+from pistage.core.cron import CatchUp, Overlap, Schedule, cron_step_warnings, parse_cron
 from pistage.core.definition import Finding, parse_schedule
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.readers.schedules import DROPS_TIMES, ODD_STEP, dropped_times
+from pistage.core.values.parameters import from_stored
 from pistage.errors import Code, PistageError
 from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -45,6 +49,7 @@ from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.state.queries import schedule_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import replace
 
 _RUNS_DEFAULT = 25
 _RUNS_MAX = 50
@@ -52,11 +57,14 @@ _NEXT_MAX: Final = 100
 _EXPECTED: Final = '{"action": name or "definition": text, "schedule": {"cron": "0 2 * * *", …}}'
 
 
-class ScheduleHandlers(ClientHandlers, kw_only=False):
+class ScheduleHandlers(ClientHandlers, kw_only=False, dict=True):
     """The routes under /api/v1/schedules, and the route that previews a cron expression."""
 
     given_values: SecretInputStore  # encrypts the secret values that are submitted with a request
     planner: Planner
+
+    def __post_init__(self) -> None:
+        self._change_lock = asyncio.Lock()  # held from reading a schedule until the change is stored
 
     @Route(
         "GET",
@@ -150,14 +158,25 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
         body=ScheduleBody,
         answers={200: ScheduleAnswer},
     )
-    @summary('Set a schedule for an action or a pipeline file: {"action" or "definition", "schedule": {"cron", …}}.')
+    @summary("""Set a schedule for an action or a pipeline file: {"action" or "definition", "schedule": {"cron", …}}.
+    "start_node" and the other keys of "schedule" keep their values if omitted, and null restores a default.""")
     async def put(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = request.match_info["name"]
         _refuse_invalid_name(name)
         sent = await bodies.read(request, ScheduleBody, expected=_EXPECTED)
         sent.refuse_unless_one()
-        schedule = parse_schedule(sent.schedule)
+        schedule = parse_schedule({key: value for key, value in sent.schedule.items() if value is not None})
+        async with self._change_lock:
+            async with self.replica.reader.snapshot() as snapshot:
+                rows = await schedule_queries.of_definition(snapshot, project, f"{name}{STANDALONE_SCHEDULE_SUFFIX}")
+            if rows:
+                schedule = _with_stored(schedule, sent.schedule, rows[0])
+                sent = sent.with_stored(start_node=rows[0]["start_node"])
+            return await self._store(request, name, sent, schedule)
+
+    async def _store(self, request: web.Request, name: str, sent: ScheduleBody, schedule: Schedule) -> web.Response:
+        project = self.callers.project_of(request)
         submission = Submission(
             sent.definition or "",
             sent.action,
@@ -167,7 +186,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
             keeps_parameters=True,  # they will be stored, so they must not contain a secret's value
         )
         planned, _ = await self.planner.plan(submission, project)  # reject a pipeline up front if it cannot be planned
-        if planned.plan.concurrency is not None and "overlap" in sent.schedule:
+        if planned.plan.concurrency is not None and sent.schedule.get("overlap") is not None:
             raise PistageError(
                 Code.INVALID,
                 "schedule.overlap: the pipeline has a concurrency group, which already handles overlapping runs",
@@ -240,6 +259,33 @@ def _odd_steps(schedule: Schedule) -> list[FindingAnswer]:
 
 def _warning(code: str, message: str, hint: str | None, *, path: str) -> FindingAnswer:
     return finding_view(Finding(severity="warning", code=code, message=message, hint=hint, path=path))
+
+
+def _with_stored(schedule: Schedule, given: Mapping[str, Any], row: Row) -> Schedule:
+    """Complete a schedule with the settings of the stored one, `row`, whose keys are not among those `given`."""
+    stored = codec.from_json_or_none(Schedule, row["spec"])
+    if stored is None:  # a damaged schedule can be replaced
+        return schedule
+    fields_by_key: dict[str, dict[str, Any]] = {
+        "timezone": {"timezone": stored.timezone},
+        "catch_up": {"catch_up": stored.catch_up, "limit": stored.limit, "window_ms": stored.window_ms},
+        "jitter": {"jitter_ms": stored.jitter_ms},
+        "with": {"parameters": from_stored(stored.parameters, stored.written)},
+        "once": {"is_once": stored.is_once},
+        "enabled": {"is_enabled": stored.is_enabled or bool(row["is_enabled"])},  # it may have been resumed
+    }
+    for key, fields in fields_by_key.items():
+        if key not in given:
+            schedule = replace(schedule, **fields)
+    if given.get("overlap") is not None:
+        return schedule
+    # The default depends on `catch_up`, so an overlap that nobody chose follows that setting.
+    keeps_overlap = "overlap" not in given and stored.overlap is not _default_overlap(stored)
+    return replace(schedule, overlap=stored.overlap if keeps_overlap else _default_overlap(schedule))
+
+
+def _default_overlap(schedule: Schedule) -> Overlap:
+    return Overlap.QUEUE if schedule.catch_up is CatchUp.ALL else Overlap.SKIP
 
 
 def _refuse_invalid_name(name: str) -> None:

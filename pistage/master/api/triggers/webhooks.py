@@ -52,12 +52,15 @@ _EXPECTED: Final = '{"action": name or "definition": text, "inputs": {"tag": "re
 _DELIVERIES_SHOWN: Final = 20
 
 
-class WebhookHandlers(ClientHandlers, kw_only=False):
+class WebhookHandlers(ClientHandlers, kw_only=False, dict=True):
     """The routes under /api/v1/webhooks, which list, show, set and delete webhooks."""
 
     credentials: Credentials
     given_values: SecretInputStore
     planner: Planner
+
+    def __post_init__(self) -> None:
+        self._change_lock = asyncio.Lock()  # held from reading a webhook until the change is stored
 
     @Route(
         "GET",
@@ -97,7 +100,8 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
     @summary("""Set a webhook: deliveries to /hooks/{name} run {"action" or "definition", "inputs", …}. `inputs`
     maps paths in the payload to inputs, `with` has fixed inputs, `when` and `events` choose the deliveries that
     start a run, `changes` filters pushes by changed files, and `untrusted` marks deliveries from external contributors.
-    If `secret` is omitted for a new or `stopped` webhook, one is generated and shown only in this response.""")
+    If `secret` is omitted for a new or `stopped` webhook, one is generated and shown only in this response.
+    Other omitted keys keep their values.""")
     async def put(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = request.match_info["name"]
@@ -105,6 +109,14 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
             raise PistageError(Code.INVALID, f"the name of the webhook {problem}", hint="give it another name")
         sent = await bodies.read(request, WebhookBody, expected=_EXPECTED)
         sent.refuse_unless_one()  # the request must have either `action` or `definition`
+        async with self._change_lock:
+            async with self.replica.reader.single() as snapshot:
+                row = await webhook_queries.webhook(snapshot, project, name)
+            stored = None if row is None else codec.from_json_or_none(Webhook, row["spec"])
+            return await self._store(request, name, sent if stored is None else _with_stored(sent, stored))
+
+    async def _store(self, request: web.Request, name: str, sent: WebhookBody) -> web.Response:
+        project = self.callers.project_of(request)
         webhook = parse_webhook(
             inputs=sent.inputs,
             parameters=sent.parameters,
@@ -213,6 +225,19 @@ async def _load(snapshot: Snapshot, project: str, name: str) -> Row:
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no webhook {name[:100]!r}", hint="pistage webhook ls lists them")
     return row
+
+
+def _with_stored(sent: WebhookBody, stored: Webhook) -> WebhookBody:
+    """Complete a request with the stored settings that it omits."""
+    return sent.with_stored(
+        inputs=dict(stored.inputs),
+        parameters=from_stored(stored.parameters, stored.written),
+        when=_conditions(stored.when),
+        events=list(stored.events),
+        window_s=stored.window_ms / 1000,
+        untrusted=stored.untrusted if isinstance(stored.untrusted, bool) else _conditions(stored.untrusted),
+        changes=list(stored.changes),
+    )
 
 
 def _line_of(name: str, value: object) -> str:

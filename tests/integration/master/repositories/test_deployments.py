@@ -246,7 +246,10 @@ async def test_only_permitted_branches_can_deploy_to_an_environment_used_by_main
             await client.roll_back("production", to="shop/prices/ci#1")
         history = (await client.fetch_environment("production"))["history"]
         assert [one["started_by"] for one in history if one["number"] in {1, 4}] == ["cluster", "@bob"]
-        for wrong, code in (({"branches": ["main"]}, Code.INVALID), ({"repositories": ["no"]}, Code.NOT_FOUND)):
+        for wrong, code in (
+            ({"repositories": [], "tags": ["v*"]}, Code.INVALID),
+            ({"repositories": ["no"]}, Code.NOT_FOUND),
+        ):
             with pytest.raises(PistageError) as refusal:
                 await client.put_environment("production", **wrong)
             assert refusal.value.code is code

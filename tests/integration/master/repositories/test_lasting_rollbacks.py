@@ -115,22 +115,6 @@ async def test_a_preview_follows_a_force_push(tmp_path: Path) -> None:
         assert await ci.work() == []
 
 
-async def test_only_a_weaker_rule_gets_a_warning(tmp_path: Path) -> None:
-    rule = {"repositories": ["shop/prices"], "branches": ["main"], "approved_by": ["role:admin"]}
-    changes = [
-        ({}, 0),
-        ({"approved_by": []}, 1),
-        ({"approved_by": ["role:runner"], "tags": ["v*"]}, 2),
-        ({"branches": []}, 1),
-        (dict.fromkeys(rule, ()), 2),
-    ]
-    async with a_checked(tmp_path, SHIP) as ci:
-        for change, count in changes:
-            await call(ci, "PUT", **rule)
-            codes = [one["code"] for one in (await call(ci, "PUT", **rule | change))["warnings"]]
-            assert codes.count("weaker-rule") == count
-
-
 async def test_a_retry_of_a_rollback_does_not_build_again(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP.replace("run:", "needs: build, run:") + "  build: {run: x}\n") as ci:
         await ci.push({"v": "good"})

@@ -314,11 +314,12 @@ async def test_a_second_value_needs_upgraded_masters(tmp_path: Path, monkeypatch
         assert await status_of(ci.api, "PUT", value="x", environments=["staging"]) == 409
 
 
-async def test_moving_a_value_to_another_environment_gets_a_warning(tmp_path: Path) -> None:
+async def test_moving_a_value_to_another_environment_is_refused(tmp_path: Path) -> None:
     async with a_production(tmp_path, DEPLOYS) as ci:
         await set_rule(ci, "staging")
-        _, shown = await ci.api.call("PUT", "/api/v1/secrets/key", json={"environments": ["staging"]})
-        assert "moved-secret" in [one["code"] for one in shown["warnings"]]
+        assert await status_of(ci.api, "PUT", environments=["staging"]) == 409
+        assert await status_of(ci.api, "PUT", environments=["production", "staging"]) == 200
+        assert await status_of(ci.api, "PUT", environments=["staging"]) == 200
 
 
 async def test_a_rollback_gets_its_secret_while_the_provider_is_down(tmp_path: Path) -> None:

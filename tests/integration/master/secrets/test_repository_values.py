@@ -138,11 +138,40 @@ async def test_state_machine_refuses_a_second_value_of_a_repository(api: Api) ->
         )
 
 
-async def test_the_only_value_moves_as_released_but_with_a_warning(api: Api, agent: FakeAgent) -> None:
+async def test_a_value_for_another_repository_is_added_beside_the_only_one(api: Api, agent: FakeAgent) -> None:
     await add(api, PRICES)
-    _, shown = await api.call("PUT", PATH, json={"value": "another", "repositories": [WEB]})
-    assert [one["code"] for one in shown["warnings"]] == ["moved-secret"]
-    assert (len(await listed(api)), await given_to(api, agent, WEB)) == (1, "another")
+    assert await put(api, value="another", repositories=[WEB]) == 200
+    assert [await given_to(api, agent, name) for name in (PRICES, WEB)] == [f"key of {PRICES}", "another"]
+
+
+async def test_no_request_takes_the_only_value_from_a_repository_that_it_does_not_name(api: Api) -> None:
+    await api.call("PUT", "/api/v1/environments/production", json={"repositories": [CART]})
+    await add(api, PRICES, WEB)
+    before = await listed(api)
+    assert await put(api, value="x", repositories=[WEB]) == 409
+    assert await put(api, repositories=[CART]) == 409
+    assert await put(api, value="x", environments=["production"]) == 409
+    assert await put(api, value="x", environments=["production"], repositories=[CART]) == 409
+    assert await listed(api) == before
+
+
+async def test_a_value_for_a_repository_does_not_replace_that_of_another_repositorys_environment(api: Api) -> None:
+    await api.call("PUT", "/api/v1/environments/production", json={"repositories": [CART]})
+    await put(api, value="x", environments=["production"])
+    assert await put(api, value="y", repositories=[WEB]) == 409
+
+
+async def test_narrowing_leaves_no_broader_copy(api: Api) -> None:
+    await add(api)
+    assert await put(api, value="x", repositories=[PRICES, WEB], branches=["main"], tags=["v*"]) == 200
+    assert await put(api, repositories=[WEB], branches=["live"]) == 200
+    assert [(one["repositories"], one["branches"], one["tags"]) for one in await listed(api)] == [([WEB], ["live"], [])]
+
+
+async def test_the_value_of_a_removed_repository_can_move(api: Api) -> None:
+    await add(api, PRICES)
+    await propose(api, c.DeleteRepository(project="default", name=PRICES))
+    assert await put(api, repositories=[WEB]) == 200
 
 
 async def test_a_request_must_select_one_of_several_values(api: Api, agent: FakeAgent) -> None:

@@ -200,7 +200,7 @@ async def change_environments(team: UpgradedTeam, stage: str) -> None:
     await root.put_environment("production", repositories=[REPOSITORY], branches=["main"])
     await root.put_environment(name, repositories=[REPOSITORY], tags=["v*"])
     await team.ends(await team.push(pipeline(name), "refused"), "failed")
-    await root.put_environment(name)
+    await root.put_environment(name, repositories=[])
     await team.agree()
     await root.delete_environment(name)
     for request in (

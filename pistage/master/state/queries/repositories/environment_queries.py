@@ -9,6 +9,7 @@ project, ?2 the name and ?3 the scope. A unary `+` only keeps SQLite from using 
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from sqlite3 import Row
 from typing import Final
 
@@ -17,9 +18,9 @@ from pistage.core import codec, limits
 from pistage.core.access import UserKind
 from pistage.core.machine.deployments import WAITING
 from pistage.core.machine.deployments.conditions import PAUSES
-from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT, SCOPES, EnvironmentKey
+from pistage.core.machine.environment_scopes import HERE, NAMED, OF_DEPLOYMENT, ORPHAN, SCOPES, EnvironmentKey
 from pistage.core.reason_sentences import cause_of, sentence_of
-from pistage.core.repositories.environments import EnvironmentRule, PauseKind, select_scope
+from pistage.core.repositories.environments import SHARED, EnvironmentRule, PauseKind, select_scope
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories.deployment_queries import key_in
@@ -84,6 +85,20 @@ async def named(snapshot: Snapshot, project: str, name: str, repository: str = "
     scopes = [one for (one,) in await snapshot.rows(SCOPES, (project, name))]
     scope = select_scope(name[:200], scopes, repository)
     return (await snapshot.rows(f"SELECT {_COLUMNS} FROM environment WHERE {NAMED}", (project, name, scope)))[0]
+
+
+async def to_configure(snapshot: Snapshot, project: str, name: str, repositories: Collection[str]) -> Row | None:
+    """Return the environment that a rule for `repositories` changes, or None if the rule creates one.
+
+    The choice is that of `environment_scopes.prepare_for_rule`. Raise PistageError if the name is ambiguous.
+    """
+    scopes = [one for (one,) in await snapshot.rows(SCOPES, (project, name))]
+    if not repositories:
+        return await named(snapshot, project, name) if scopes else None
+    scope = next((one for one in scopes if one in {SHARED, *repositories}), None)
+    if scope is None:
+        scope = await snapshot.value(ORPHAN, (project, name))
+    return None if scope is None else await named(snapshot, project, name, scope)
 
 
 async def current(snapshot: Snapshot, project: str, name: str, scope: str | None = None) -> Row | None:
@@ -182,11 +197,11 @@ async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "
         "rollback_to": targets[0] if targets and len(parts) == 1 else None,
         "rollback_choices": targets if len(parts) > 1 else [],
         "warnings": [],
-        "removed_repositories": await _removed_repositories(snapshot, row),
+        "removed_repositories": await removed_repositories(snapshot, row),
     }
 
 
-async def _removed_repositories(snapshot: Snapshot, row: Row) -> list[str]:
+async def removed_repositories(snapshot: Snapshot, row: Row) -> list[str]:
     """Return the repositories of an environment's rule that were removed, even if their names are in use again."""
     rule: EnvironmentRule = codec.from_json(EnvironmentRule, row["rule"])
     sql = "SELECT id FROM repository WHERE project = ? AND name = ?"

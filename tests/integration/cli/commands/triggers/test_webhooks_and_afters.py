@@ -43,8 +43,8 @@ class Triggering(FakeMaster):
                     "name": name,
                     "path": f"/hooks/{name}",
                     "action": body.get("action"),
-                    "events": body["events"],
-                    "when": body["when"],
+                    "events": body.get("events", []),
+                    "when": body.get("when", {}),
                     "untrusted": body.get("untrusted", False),
                     "is_new": name not in self.webhooks,
                 }
@@ -106,7 +106,7 @@ def test_a_replaced_webhook_keeps_its_secret_unless_a_file_gives_another(
     capsys.readouterr()
     assert pistage("webhook", "add", "build", "Build") == 0
     assert "secret" not in triggering.requests[-1][2]
-    assert "for any event" in (said := capsys.readouterr().err) and "it replaces the previous webhook build" in said
+    assert "for any event" in (said := capsys.readouterr().err) and "it updates the previous webhook build" in said
     (tmp_path / "secret").write_text("a secret of a file\n")
     assert pistage("webhook", "add", "build", "Build", "--secret-file", str(tmp_path / "secret")) == 0
     assert triggering.requests[-1][2]["secret"] == "a secret of a file"

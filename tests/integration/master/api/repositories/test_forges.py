@@ -16,7 +16,9 @@ async def test_tokens_with_wrong_scopes_get_a_warning(tmp_path) -> None:
         assert (await put(clone_token=READER))["warnings"] == []
         assert (await put(clone_token=TOKEN))["warnings"][0].startswith("the clone token can write")
         assert (await put(clone_token="mistyped"))["warnings"][0].startswith("the clone token was rejected")
-        assert (await put())["warnings"][0].startswith("the clone token was removed")
+        assert (await put())["warnings"][0].startswith("the clone token was rejected"), "it stays if omitted"
+        assert (await put(clone_token=""))["warnings"] == []
+        assert not (await api.call("GET", "/api/v1/forges"))[1]["items"][0]["has_clone_token"]
         forge.may_write = False
         assert (await put())["warnings"][0].startswith("the token cannot write")
         forge.is_fine_grained = True

@@ -98,7 +98,9 @@ export function open({ path: [, name], query }, frame) {
       if (known.isGone) return [h('h1', {}, 'Environment not found'), h('p', {}, link(address('environments'), 'All environments'))]
       if (!known.value) return h('p', { class: 'quiet' }, 'Loading …')
       const { scope, url, rule, approved_by: approvers = [], freeze, is_retired: isRetired, current, last_success: success, rollback_to: previous, history } = known.value
-      const choices = known.value.rollback_choices?.filter((one) => one.has_run) ?? []
+      // A running deployment may be the fix, and the previous release the bad one. The user then chooses in the history.
+      const isOffered = (/** @type {Deployment} */ one) => one.has_run && !(current?.state === 'running' && current.repository === one.repository)
+      const choices = known.value.rollback_choices?.filter(isOffered) ?? []
       const pauses = known.value.pauses?.filter(({ kind }) => kind !== 'freeze') ?? []
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
@@ -106,7 +108,7 @@ export function open({ path: [, name], query }, frame) {
           may('admin') && h('button', { on: { click: freeze ? unfreeze : askFreeze } }, freeze ? 'Unfreeze' : 'Freeze'),
           pauses.length > 0 && mayResume() && h('button', { on: { click: () => resume() } }, 'Resume'),
           may('runner') && name.startsWith('review/') && current && !isRetired && h('button', { on: { click: stop } }, 'Stop'),
-          may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back'),
+          may('runner') && previous && isOffered(previous) && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back'),
           may('runner') && choices.map((one) => h('button', { on: { click: () => rollBack(one) } }, 'Roll back ', h('bdi', {}, `${one.name}/${one.task}`))))),
         known.value.removed_repositories?.map(removedNote),
         h('section', { class: 'sheet', 'aria-label': 'Current deployment' }, facts([

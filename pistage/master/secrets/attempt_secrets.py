@@ -171,7 +171,7 @@ async def refuse_unless_for_task(
     await _refuse_unless_usable(snapshot, row, target, uses, rules)
 
 
-async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int) -> None:
+async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int, *, is_repeated: bool = False) -> None:
     """Check that a waiting deployment will get its secrets and identity tokens. For a matrix, check every pending job.
 
     Raises the PistageError that `secrets_for` would raise later, with the code `unavailable` if the cause is temporary.
@@ -179,6 +179,8 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
 
     It also raises if the environment's rule admits the run only because it names the run's branch, and that branch is
     suspended. This applies even if the task uses no secret.
+
+    With `is_repeated`, the deployment has ended, and the check is for a rollback to it, which asks for a new approval.
     """
     row = await attempt_queries.unplaced_task(snapshot, run_id, position)
     task = json.loads(row["spec"])
@@ -199,7 +201,7 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
         target = replace(target, has_lock=True, rule=replace(target.rule, approved_by=()))
 
     approval = await approval_queries.given_to(snapshot, run_id, row["task_name"])
-    if environment_grants.is_approved(approval, approvers):
+    if not is_repeated and environment_grants.is_approved(approval, approvers):
         await guarded_code.refuse_unless_as_approved(snapshot, row)
     elif approvers or task.get("approval"):
         # An approval is still to come. It may be from someone whom the secrets require, so skip that requirement.

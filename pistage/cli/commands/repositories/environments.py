@@ -21,7 +21,6 @@ from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client, all_items
 from pistage.core.repositories.environments import SHARED, SUBMITTED, EnvironmentRule, PauseKind
-from pistage.errors import Code, PistageError
 lazy from pistage.cli.foreground import follow_or_detach
 
 if TYPE_CHECKING:
@@ -275,14 +274,13 @@ async def resume_environment(
     help="""Pause an environment, deploy the last different good release again, and follow the new run.
 
     A second rollback goes further back. If several repositories or tasks deploy there, name one with --repo or --to.
+    While the repository is deploying there, choose with --to or --cancel-running.
     Approvals and the rules of secrets apply. Exit codes: 0 succeeded, 1 failed, 3 cancelled.
     """,
 )
 @click.argument("name")
 @click.option("--to", metavar="RUN", help="Deploy this run instead of the previous release.")
-@click.option(
-    "--cancel-running", is_flag=True, help="Cancel the repository's running deployment instead of waiting for it."
-)
+@click.option("--cancel-running", is_flag=True, help="Cancel the repository's running deployment, and replace it.")
 @click.option("--repo", "repository", default="", metavar="NAME", help="The repository whose deployment to roll back.")
 @add_follow_options
 @stdio.result_option
@@ -312,9 +310,9 @@ async def _roll_back(
     async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
         client = connection.client
+        if to is None and cancel_running:
+            to = _release_before_running(await client.fetch_environment(name, repository=repository))
         target = None if to is None else await references.with_run(client.fetch_run, to)
-        if target is None and not cancel_running:
-            _confirm_replacing(await client.fetch_environment(name, repository=repository))
         run = await client.roll_back(name, to=None if target is None else target["id"], repository=repository)
         # Without --to, the master has chosen the target, and the new run is a retry of it.
         target = target or await client.fetch_run(str(run["retry_of"]))
@@ -326,22 +324,15 @@ async def _roll_back(
         return await follow_or_detach(connection, run, follow)
 
 
-def _confirm_replacing(shown: Any) -> None:
-    """Warn that a rollback would replace a running deployment, which may be the fix, and ask on a terminal."""
+def _release_before_running(shown: Any) -> str | None:
+    """Return the run that --cancel-running goes back to, or None if no deployment runs or no target is clear.
+
+    The option says that the running deployment is the bad one. The masters never assume that.
+    """
     current = shown["current"]
     target = shown.get("rollback_to")
-    if not current or not target:
-        return
-    is_deploying = current["state"] == "running" and not current["is_rollback"]
-    if not is_deploying or current["repository"] != target["repository"]:
-        return
-    warning = (
-        f"{_run_of(current)} is still deploying, and the rollback would then replace it with {_run_of(target)}; "
-        f"if {_run_of(target)} is the bad release, let that deployment finish, or choose another release with --to"
-    )
-    stdio.print_message(terminal.one_line(warning), fg="yellow")
-    if terminal.is_interactive() and not terminal.confirms("Continue?"):
-        raise PistageError(Code.CONFLICT, "nothing was rolled back", hint="pistage environment show lists the releases")
+    is_deploying = bool(current) and current["state"] == "running"
+    return str(target["run_id"]) if is_deploying and target else None
 
 
 async def _clear_the_way(client: Client, shown: Any, run: Any, *, cancel_running: bool) -> None:

@@ -274,8 +274,9 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False, dict=True):
         answers={201: Run, 200: Run},
     )
     @summary("""Pause the environment, and deploy the last different good release, or the one of the run {"to"}.
-    ?repository= also selects whose release. 409 if several repositories or tasks could be meant, if the artifacts are
-    gone, or while another rollback is unfinished.""")
+    ?repository= also selects whose release. 409 if several repositories or tasks could be meant, if the repository,
+    the artifacts or the secrets are gone, while another rollback is unfinished, or without "to" while the repository is
+    deploying there.""")
     async def roll_back(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = request.match_info["name"]
@@ -297,6 +298,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False, dict=True):
             return await run_response(self.replica, earlier_run_id, self.why_waiting)
         async with self.replica.reader.snapshot() as snapshot:
             target = await _target_of(snapshot, project, name, _repository_in(request), sent.to)
+            await rollback_targets.refuse_unless_repeatable(snapshot, target)
             source = await run_queries.run_to_retry(snapshot, target["run_id"])  # a rollback is a retry of that run
         # Masters of older releases can roll back only to a run that has finished.
         if not State(source.state).is_terminal and self.replica.command_version < versions.PAUSES_SINCE:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Sequence
+from itertools import dropwhile
 from sqlite3 import Row
 from typing import Final
 
@@ -21,10 +22,12 @@ from pistage.core.repositories.environments import (
     SUBMITTED,
     EnvironmentRule,
 )
+from pistage.core.repositories.releases import previous_release, since_retirement
 from pistage.errors import Code, PistageError
+from pistage.master.secrets.attempt_secrets import refuse_unless_grantable
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
-from pistage.master.state.queries.repositories import environment_queries, rollback_queries
+from pistage.master.state.queries.repositories import deployment_queries, environment_queries, rollback_queries
 
 _CHOOSE_HINT: Final = "pistage environment show lists the successful deployments; select one with --to"
 
@@ -44,6 +47,7 @@ async def load_default(snapshot: Snapshot, key: EnvironmentKey, repository: str)
             f"{key.name!r} has no earlier successful deployment of another release{of_repo} whose tests have passed"
         )
         raise PistageError(Code.CONFLICT, message, hint=_CHOOSE_HINT)
+    await _refuse_while_deploying(snapshot, key, target)
     return target
 
 
@@ -88,6 +92,59 @@ def refuse_unless_allowed(target: Row, name: str, environment: Row, rule: Enviro
         raise PistageError(
             Code.CONFLICT, message, hint=f"{_CHOOSE_HINT}, or allow its ref with pistage environment set"
         )
+
+
+async def refuse_unless_repeatable(snapshot: Snapshot, target: Row) -> None:
+    """Check that the target's repository still exists, and that its task would get its secrets again.
+
+    A rollback pauses the environment as soon as it is created, so one that must fail is not created at all.
+    """
+    title = _title_of(target)
+    if target["repository_id"] and await deployment_queries.repository_of(snapshot, target["repository_id"]) is None:
+        message = f"{title} cannot deploy again, because its repository {target['repository']} was removed"
+        raise PistageError(Code.CONFLICT, message, hint="deploy the commit that you want from a connected repository")
+    details = await snapshot.of_runs([target["run_id"]])  # the run may be compacted
+    try:
+        await refuse_unless_grantable(details, target["run_id"], target["position"], is_repeated=True)
+    except PistageError as refusal:
+        if refusal.code is not Code.UNAVAILABLE:  # a rollback waits for the end of a temporary problem
+            message = f"{title} cannot deploy again: {refusal.message}"
+            raise PistageError(Code.CONFLICT, message, hint=refusal.hint, details=refusal.details) from None
+
+
+async def _refuse_while_deploying(snapshot: Snapshot, key: EnvironmentKey, target: Row) -> None:
+    """Refuse to choose a target while its repository deploys, since that may be the fix and the target the bad release.
+
+    The state machine refuses a rollback during another rollback.
+    """
+    current = await environment_queries.current(snapshot, *key)
+    if current is None or current["state"] != "running" or current["is_rollback"]:
+        return
+    if current["repository"] != target["repository"]:
+        return
+
+    def command(*options: str) -> str:
+        selector = ["--repo", target["repository"]] if target["repository"] else []
+        return f"`{shlex.join(['pistage', 'environment', 'rollback', key.name, *selector, *options])}`"
+
+    running, previous = _title_of(current), _title_of(target)
+    choices = [
+        f"if {running} is the fix, let it finish",
+        f"to cancel it and deploy {previous}: {command('--cancel-running')}",
+        f"to deploy {previous} after it: {command('--to', previous)}",
+    ]
+    if (earlier := await _release_before(snapshot, key, target)) is not None:
+        choices.append(f"to deploy the release before that: {command('--to', _title_of(earlier))}")
+    message = f"{running} is still deploying to {key.name!r}, so it is unclear which release is the bad one"
+    raise PistageError(Code.CONFLICT, message, hint="; ".join(choices))
+
+
+async def _release_before(snapshot: Snapshot, key: EnvironmentKey, target: Row) -> Row | None:
+    """Return the deployment that a rollback would repeat if the target were the current one."""
+    history = since_retirement(await deployment_queries.load_history(snapshot, key))
+    of_task = [one for one in history if (one.repository, one.task) == (target["repository"], target["task"])]
+    earlier = previous_release(list(dropwhile(lambda one: one.run_id != target["run_id"], of_task)))
+    return None if earlier is None else await environment_queries.success_of(snapshot, key.name, earlier.run_id)
 
 
 async def _ambiguity_error(

@@ -3,7 +3,6 @@
 import pytest
 from aiohttp import web
 
-from pistage.cli.screen import terminal
 from tests.support.cli.fake_master import FakeMaster, Pistage
 
 BAD = {"name": "prices", "number": 2, "run_id": "bad", "repository": "shop/prices", "is_rollback": False}
@@ -19,11 +18,13 @@ class DeployingMaster(FakeMaster):
         super().__init__()
         self.repository = "shop/prices"
         self.changes: list[str] = []
+        self.bodies: list[object] = []
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         path = request.path.removeprefix("/api/v1")
         if request.method == "POST":
             self.changes.append(path)
+            self.bodies.append(await request.json())
             return web.json_response(ROLLBACK | {"state": "queued"})
         if path == "/environments/production":
             current = RUNNING | {"repository": self.repository}
@@ -38,21 +39,12 @@ def new_master() -> DeployingMaster:
     return DeployingMaster()
 
 
-@pytest.mark.parametrize("is_interactive", [False, True])
-def test_a_rollback_warns_or_asks_before_it_replaces_a_running_deployment(
-    pistage: Pistage,
-    master: DeployingMaster,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-    is_interactive: bool,
+@pytest.mark.parametrize(("options", "target"), [((), None), (("--cancel-running",), "bad")])
+def test_only_cancel_running_chooses_the_release_before_a_running_deployment(
+    pistage: Pistage, master: DeployingMaster, options: tuple[str, ...], target: str | None
 ) -> None:
-    monkeypatch.setattr(terminal, "is_interactive", lambda: is_interactive)
-    monkeypatch.setattr(terminal, "confirms", lambda _: False)
-    assert (pistage(*COMMAND) != 0) == is_interactive
-    assert (
-        "prices#3 is still deploying, and the rollback would then replace it with prices#2" in capsys.readouterr().err
-    )
-    assert master.changes == ([] if is_interactive else ["/environments/production/rollback"])
+    assert pistage(*COMMAND, *options) == 0
+    assert master.bodies[0] == {"to": target}
 
 
 @pytest.mark.parametrize(("repository", "is_cancelled"), [("shop/prices", True), ("shop/orders", False)])

@@ -173,3 +173,49 @@ async def test_a_rollback_supersedes_an_earlier_run_of_the_replaced_release(
         await ci.agent.send(wire.AgentHeartbeat(number=0))
         await ci.work()
         assert (await ci.on_run("GET", 3))["state"] == state
+
+
+async def start_deploying(ci: Checked) -> wire.Assign:
+    """Push a commit, and leave its deployment running."""
+    ci.watched.tree.commit({"v": "fix"})
+    await ci.watched.look()
+    await ci.agent.accept(assign := await ci.agent.receive(wire.Assign))
+    about = {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
+    await ci.agent.report(c.StepStarted(**about, step_id=next(iter(assign.task.steps())).id))
+    await until(lambda: shown(ci), 60, is_there=lambda one: one["rollback_to"] and one["rollback_to"]["number"] == 2)
+    return assign
+
+
+async def test_a_rollback_without_a_target_is_refused_while_its_repository_deploys(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        for release in ("good", "bad"):
+            await ci.push({"v": release})
+        await start_deploying(ci)
+        refusal = await roll_back(ci)
+        assert refusal.startswith("shop/prices/ci#3 is still deploying")
+        options = ["--cancel-running", "--to 'shop/prices/ci#1'", "--to 'shop/prices/ci#2'"]
+        assert commands_in(refusal) == [f"--repo shop/prices {one}" for one in options]
+        assert (await shown(ci))["pauses"] == []
+        assert (await ci.watched.api.call("POST", f"{PRODUCTION}/rollback", json={"to": "shop/prices/ci#1"}))[0] == 201
+
+
+async def test_a_deployment_of_another_repository_refuses_no_rollback(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as prices:
+        orders = await share_with_orders(prices)
+        for release in ("good", "bad"):
+            await prices.push({"v": release})
+        await orders.watched.look()
+        orders.watched.tree.commit({"v": "other"})
+        await orders.watched.look()
+        await orders.agent.accept(await orders.agent.receive(wire.Assign))
+        assert (await prices.watched.api.call("POST", f"{PRODUCTION}/rollback?repository=shop/prices"))[0] == 201
+
+
+@pytest.mark.parametrize("to", [None, "shop/prices/ci#1"])
+async def test_a_rollback_of_a_removed_repository_pauses_nothing(tmp_path: Path, to: str | None) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        for release in ("good", "bad"):
+            await ci.push({"v": release})
+        await propose(ci.watched.api, c.DeleteRepository(project="default", name="shop/prices"))
+        assert "its repository shop/prices was removed" in await roll_back(ci, to=to)
+        assert (await shown(ci))["pauses"] == []

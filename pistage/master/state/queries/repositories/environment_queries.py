@@ -32,7 +32,7 @@ from pistage.master.state.timestamps import rfc3339
 _SELECT: Final = f"""
 SELECT environment, scope, deployment.run_id, pipeline, number, task, release, is_rollback, is_protected, repository_id,
   repository, ref, commit_id, started_by, approved_by, created_at, begun_at, deployment.finished_at, is_retirement,
-  is_untested, url, IIF(deployment.state IN {WAITING}, 'waiting', deployment.state) AS state,
+  position, is_untested, url, IIF(deployment.state IN {WAITING}, 'waiting', deployment.state) AS state,
   EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id) AS has_run,
   IIF(deployment.finished_at IS NULL, task.reason, deployment.reason) AS reason
 FROM deployment LEFT JOIN task USING (run_id, position)

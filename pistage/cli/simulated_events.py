@@ -101,21 +101,20 @@ class EventChoice:
         return replace(simulated, pull_request=pull_request)
 
 
-def confirm_effects(plan: Mapping[str, Any]) -> None:
-    """Ask for confirmation if a run with a simulated event would deploy or use a secret.
+def confirm_secrets(plan: Mapping[str, Any]) -> None:
+    """Ask for confirmation if a run with a simulated event would use a secret.
 
     A task may be restricted to pushes to main so that it never runs on a developer's machine. `--event push:main` would
     bypass that condition.
     """
     tasks: list[Task] = codec.from_plain(list[Task], plan["tasks"])
     running = [task for task in tasks if task.skip_reason is None]
-    names = [task.name for task in running if task.deploys or any(task.secret_uses())]
+    names = [task.name for task in running if any(task.secret_uses())]
     if names and plan["git"]["simulated"]["event"] != "local":
-        message = terminal.one_line(
-            f"with this event, tasks would deploy or use this machine's secrets: {', '.join(names)}"
-        )
+        message = terminal.one_line(f"with this event, tasks would use this machine's secrets: {', '.join(names)}")
         if not (terminal.is_interactive() and terminal.confirms(f"{message}. Continue?")):
-            raise PistageError(Code.USAGE, message, hint="choose other tasks with --only, or confirm with --yes")
+            hint = "choose other tasks with --only, or confirm with --yes, which also lets the run deploy"
+            raise PistageError(Code.USAGE, message, hint=hint)
 
 
 def choose_event(

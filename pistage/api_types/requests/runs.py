@@ -123,6 +123,7 @@ class SubmissionBody(RunOptionsBody):
 
     mounts: Annotated[tuple[MountBody, ...], Meta(max_length=20)] = ()
     working_tree: WorkingTreeBody | None = None
+    deploy: bool = False  # confirms the deployments of `working_tree`, which are otherwise skipped
 
 
 class RemoteSubmissionBody(RunOptionsBody):

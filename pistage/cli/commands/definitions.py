@@ -35,6 +35,7 @@ lazy from pistage.core.definition import Finding, Lint, build_plan, lint_pipelin
 lazy from pistage.core.definition.keys.json_schema import definition_schema
 lazy from pistage.core.definition.planner.event_checks import event_warnings
 lazy from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
+lazy from pistage.core.definition.planner.tree_deployments import skip_deployments
 lazy from pistage.core.plans.plan import Plan
 lazy from pistage.core.plans.shared_parameters import plan_for_display
 lazy from pistage.errors import Code
@@ -312,7 +313,8 @@ def _plan_locally(
         now_ms=time.time_ns() // 1_000_000,
     )
     if commit is not None:
-        planned = skip_steps_without_secrets(planned, known=())  # without a cluster, no secret is available
+        # Without a cluster, no secret is available.
+        planned = skip_steps_without_secrets(skip_deployments(planned), known=())
     plan: dict[str, Any] = json.loads(codec.to_json(Plan, plan_for_display(planned.plan)))
     return plan, findings.plain(planned.findings)
 

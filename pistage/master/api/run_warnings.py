@@ -14,6 +14,7 @@ from pistage.core import codec
 from pistage.core.approvals import describe_secret_requirement
 from pistage.core.definition import Finding, PlanningResult
 from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
+from pistage.core.definition.planner.tree_deployments import skip_deployments
 from pistage.core.notices import Notify
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import SecretRule
@@ -38,6 +39,11 @@ class _SecretUse(NamedTuple):
     has_approval: bool
     deploys: str | None  # the environment to which the task deploys
     repository: str | None
+
+
+async def for_local_run(replica: Replica, planned: PlanningResult, project: str, *, may_deploy: bool) -> PlanningResult:
+    """Return the plan of a local working tree without unconfirmed deployments and the steps that lack a secret."""
+    return await without_missing_secrets(replica, planned if may_deploy else skip_deployments(planned), project)
 
 
 async def without_missing_secrets(replica: Replica, planned: PlanningResult, project: str) -> PlanningResult:

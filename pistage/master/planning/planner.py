@@ -138,6 +138,7 @@ class Submission(Frozen, kw_only=False):
     upstream: dict[str, Any] | None = None  # for an `after` trigger: the earlier run, which templates read as `.after`
     has_untrusted_trigger: bool = False  # the run will be untrusted, although a member wrote its pipeline
     upload: RemoteTreeBody | None = None  # what the request of a remote run says about its tree
+    may_deploy_tree: bool = False  # the user has confirmed the deployments of a local working tree
     is_payload_of_editor: bool = False  # an editor gave the values in `from_payload`
 
     def of_runner(self) -> Submission:
@@ -260,6 +261,7 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
         hold_s=sent.hold_s,
         only=sent.only,
         is_fresh=sent.fresh,
+        may_deploy_tree=isinstance(sent, SubmissionBody) and sent.deploy,
         upload=sent.working_tree.remote if isinstance(sent, RemoteSubmissionBody) else None,
         commit=None if sent.working_tree is None else _commit_of(sent.working_tree, sent.definition),
     )

@@ -28,7 +28,7 @@ from pistage.cli.local.system import refuse_unless_local_runs
 from pistage.cli.local.tree_paths import find_tree_root, tree_of
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
-from pistage.cli.simulated_events import EventChoice, choose_event, confirm_effects, event_options
+from pistage.cli.simulated_events import EventChoice, choose_event, confirm_secrets, event_options
 from pistage.client import Triggers
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -93,7 +93,7 @@ _DECLINED = 3  # the same exit code as for a cancelled run
 @options.ref_options
 @event_options
 @click.option(
-    "--yes", "is_confirmed", is_flag=True, help="Let a simulated event deploy and use secrets without asking."
+    "--yes", "is_confirmed", is_flag=True, help="Let a working tree deploy, and a simulated event use secrets."
 )
 @click.option("--now", "is_now", is_flag=True, help="Run now, even if the pipeline has a schedule or `after`.")
 @click.option(
@@ -161,6 +161,8 @@ def run_verb(
         else:
             # The run is local, so suggested commands, such as `pistage watch`, must bypass a configured server.
             follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
+            if is_confirmed:
+                option_keys["deploy"] = True
             must_ask = bool(event or like) and not is_confirmed
             start = partial(_run_tree_locally, top, choose(), option_keys, must_ask=must_ask)
         # `follow.report` is set for JSON or YAML output. Without a target, several files may run, so that is a list.
@@ -264,7 +266,7 @@ async def _run_tree_locally(
 ) -> int:
     """Run the pipeline files in sequence, continuing after failures. Return the first nonzero exit code, or 0.
 
-    `top` is the root of the working tree. With `must_ask`, the user must first confirm deployments and use of secrets.
+    `top` is the root of the working tree. With `must_ask`, the user must first confirm the use of secrets.
     """
     _load_screen()  # before a run starts, so that Ctrl-C can cancel it at once
     open_paths = [one["source"] for one in option_keys.get("mounts", ())]
@@ -303,7 +305,7 @@ async def _check_all_plans(client: Client, bodies: Mapping[str, dict[str, Any]],
         with pipeline_files.naming_file_in_errors(file):
             planned = await client.plan(body)
         if must_ask:
-            confirm_effects(planned["plan"])
+            confirm_secrets(planned["plan"])
 
 
 # --- other files, and actions ------------------------------------------------------------------------------------

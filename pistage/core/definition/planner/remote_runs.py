@@ -184,7 +184,7 @@ class _Skipper:
         blocker_of = self._blockers_by_later_task(plan)
         skipped = {cause.task for cause in self._causes if _is_skipped(tasks[cause.task])}
         # Each newly skipped task can have dependents of its own, so repeat until none is found.
-        while dependency_of := _dependents_to_skip(flow, blocker_of, skipped):
+        while dependency_of := dependents_to_skip(flow, blocker_of, skipped):
             for name, dependency in dependency_of.items():
                 tasks[name] = self._skip(tasks[name], WithheldNeed.TASK, dependency)
                 skipped.add(name)
@@ -230,7 +230,7 @@ class _Skipper:
         return replace(task, skip_reason=cause.sentence, late=(), constraints=constraints)
 
 
-def _dependents_to_skip(flow: DataFlow, blocker_of: dict[str, str], skipped: set[str]) -> dict[str, str]:
+def dependents_to_skip(flow: DataFlow, blocker_of: dict[str, str], skipped: set[str]) -> dict[str, str]:
     """Map each further task to skip to its reason: the blocker that it follows, or a skipped task whose data it uses.
 
     Tasks with `when: failure` or `when: always` are left out, because they do not need their dependencies to succeed.

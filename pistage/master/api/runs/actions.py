@@ -38,7 +38,7 @@ from pistage.master.api import dependents
 from pistage.master.api.create_only import create_key_of
 from pistage.master.api.declaration import DEFINITION, JSON, YAML, By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.run_warnings import missing_among, missing_secrets, without_missing_secrets
+from pistage.master.api.run_warnings import for_local_run, missing_among, missing_secrets
 from pistage.master.api.runs.remote_runs import RemotePlanner
 from pistage.master.api.views.runs import plan_view
 from pistage.master.planning.planner import Planner, Submission, document_in, finding_view, parse_submission
@@ -345,8 +345,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         else:
             planned, _ = await self.planner.plan(submission, project)
             if submission.is_of_working_tree:
-                # A run of a local working tree skips the steps whose secrets it cannot get, so its plan shows that too.
-                planned = await without_missing_secrets(self.replica, planned, project)
+                # A run of a local working tree skips some work, so its plan shows that too.
+                planned = await for_local_run(self.replica, planned, project, may_deploy=submission.may_deploy_tree)
         findings = [finding_view(finding) for finding in planned.findings]
         return http.answer({"plan": plan_view(planned.plan), "findings": findings})
 

@@ -61,10 +61,10 @@ from pistage.master.api.pagination import limit_in, page
 from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.repositories.pipelines import fetch_commit
 from pistage.master.api.run_warnings import (
+    for_local_run,
     missing_approvers,
     missing_receivers,
     missing_secrets,
-    without_missing_secrets,
 )
 from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
 from pistage.master.api.runs.remote_runs import PlannedRun, RemotePlanner
@@ -247,12 +247,12 @@ class RunHandlers(Mutable, kw_only=False):
         return warnings
 
     async def _for_working_tree(self, planned: PlanningResult, submission: Submission, project: str) -> PlanningResult:
-        """Adapt a plan to a run of a user's working tree: skip the steps whose secrets are missing.
+        """Adapt a plan to a run of a user's working tree: skip unconfirmed deployments, and steps that lack a secret.
 
-        Missing secrets or the Git context may skip steps (`has_external_skips`). If they skip every step, the run would
+        These rules or the Git context may skip steps (`has_external_skips`). If they skip every step, the run would
         pass without doing anything. `must_run_steps` makes that run fail instead.
         """
-        planned = await without_missing_secrets(self.replica, planned, project)
+        planned = await for_local_run(self.replica, planned, project, may_deploy=submission.may_deploy_tree)
         do_masters_know_field = self.replica.command_version >= versions.WARNINGS_SINCE
         must_run_steps = submission.is_direct and do_masters_know_field and planned.has_external_skips
         return replace(planned, plan=replace(planned.plan, must_run_steps=must_run_steps))

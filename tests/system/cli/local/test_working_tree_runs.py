@@ -102,3 +102,12 @@ async def test_a_simulated_event_uses_a_secret_only_after_confirmation(tmp_path:
     await call(tmp_path, tree.directory, "secret", "set", "deploy-key", stdin=b"0123456789")
     assert "use this machine's secrets: deploy" in await call(tmp_path, tree.directory, *words, code=2)
     assert "deployed with 10 characters" in await call(tmp_path, tree.directory, *words, "--yes")
+
+
+async def test_a_working_tree_deploys_only_after_confirmation(tmp_path: Path) -> None:
+    text = "on: push\ntasks:\n  test: {run: 'true'}\n  ship: {needs: test, deploys: live, run: echo shipped $((1+1))}\n"
+    (tree := WorkingTree(tmp_path / "tree")).commit({".pistage/ci.yaml": text})
+    said = await call(tmp_path, tree.directory, "run", "--runtime", "host")
+    assert "deploys only with --yes" in said
+    assert "shipped 2" not in said
+    assert "shipped 2" in await call(tmp_path, tree.directory, "run", "--runtime", "host", "--yes")

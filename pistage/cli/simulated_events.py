@@ -101,7 +101,7 @@ class EventChoice:
         return replace(simulated, pull_request=pull_request)
 
 
-def confirm_secrets(plan: Mapping[str, Any]) -> None:
+def confirm_effects(plan: Mapping[str, Any]) -> None:
     """Ask for confirmation if a run with a simulated event would use a secret.
 
     A task may be restricted to pushes to main so that it never runs on a developer's machine. `--event push:main` would

@@ -31,6 +31,10 @@ NOT_STORED = (
     "quote the key if it is meant as a string",
     'replace it with "',
     "write '\\\\' for each",
+    # The warnings of a response about a weaker rule of an environment
+    " may now approve",
+    "deployments are no longer limited to ",
+    "deployments no longer need approval by ",
     # Errors from constructing an invalid command or event, which is then never proposed
     "a fire has no plan",
     "a success has no class",

@@ -34,7 +34,7 @@ class RegistryLoginBody(Body):
 
     username: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
     password: Hidden[Annotated[str, Meta(min_length=1, max_length=limits.SECRET_BYTES_MAX // 4)]]
-    untrusted: bool | None = None  # None keeps the stored setting
+    untrusted: bool = False
 
 
 class RegistrySourceBody(Body):
@@ -42,4 +42,4 @@ class RegistrySourceBody(Body):
 
     source: Annotated[str, Meta(min_length=1, max_length=limits.SECRET_SOURCE_CHARS_MAX)]
     username: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
-    untrusted: bool | None = None  # None keeps the stored setting
+    untrusted: bool = False

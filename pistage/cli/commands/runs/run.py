@@ -28,7 +28,7 @@ from pistage.cli.local.system import refuse_unless_local_runs
 from pistage.cli.local.tree_paths import find_tree_root, tree_of
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
-from pistage.cli.simulated_events import EventChoice, choose_event, confirm_secrets, event_options
+from pistage.cli.simulated_events import EventChoice, choose_event, confirm_effects, event_options
 from pistage.client import Triggers
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -161,10 +161,8 @@ def run_verb(
         else:
             # The run is local, so suggested commands, such as `pistage watch`, must bypass a configured server.
             follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
-            if is_confirmed:
-                option_keys["deploy"] = True
             must_ask = bool(event or like) and not is_confirmed
-            start = partial(_run_tree_locally, top, choose(), option_keys, must_ask=must_ask)
+            start = partial(_run_tree_locally, top, choose(), option_keys, must_ask=must_ask, may_deploy=is_confirmed)
         # `follow.report` is set for JSON or YAML output. Without a target, several files may run, so that is a list.
         return _run_and_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
 
@@ -262,7 +260,7 @@ def _run_and_list(start: _StartRuns, follow: FollowOptions, fmt: str) -> int:
 
 
 async def _run_tree_locally(
-    top: Path, files: TreeFiles, option_keys: dict[str, Any], follow: FollowOptions, *, must_ask: bool
+    top: Path, files: TreeFiles, option_keys: dict[str, Any], follow: FollowOptions, *, must_ask: bool, may_deploy: bool
 ) -> int:
     """Run the pipeline files in sequence, continuing after failures. Return the first nonzero exit code, or 0.
 
@@ -270,6 +268,8 @@ async def _run_tree_locally(
     """
     _load_screen()  # before a run starts, so that Ctrl-C can cancel it at once
     open_paths = [one["source"] for one in option_keys.get("mounts", ())]
+    if may_deploy:
+        option_keys = option_keys | {"deploy": True}
     exit_codes = {}
     lacks_secrets = False
     async with connect(
@@ -305,7 +305,7 @@ async def _check_all_plans(client: Client, bodies: Mapping[str, dict[str, Any]],
         with pipeline_files.naming_file_in_errors(file):
             planned = await client.plan(body)
         if must_ask:
-            confirm_secrets(planned["plan"])
+            confirm_effects(planned["plan"])
 
 
 # --- other files, and actions ------------------------------------------------------------------------------------

@@ -98,7 +98,7 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
             project,
             registry,
             login,
-            allows_untrusted=sent.untrusted,
+            allows_untrusted=sent.untrusted if "untrusted" in sent.model_fields_set else None,
             owner=owner,
             source=stored.source,
             check=check,

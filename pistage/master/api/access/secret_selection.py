@@ -83,7 +83,8 @@ async def refuse_loss(replica: Replica, project: str, values: SecretValues, key:
     environments = [row for row in bound if row["identity"] in rule.environment_ids]
     if not (body.value or body.source):
         values.refuse_move(repositories, body.repositories or (), "--repo")
-        values.refuse_move([row["name"] for row in environments], body.environments or (), "--environment")
+        selected = [row for row in requested if not body.repositories or row["scope"] in {SHARED, *body.repositories}]
+        values.refuse_move(_titles_of(environments), _titles_of(selected), "--environment")
         return
     if repositories and body.repositories:
         values.refuse_if_shared(key, body.repositories)
@@ -116,3 +117,8 @@ def _repositories_of(environments: Sequence[Row]) -> list[str]:
     """Return the repositories that own `environments`, or nothing if one of them belongs to no repository."""
     scopes = [row["scope"] for row in environments]
     return scopes if {SHARED, SUBMITTED}.isdisjoint(scopes) else []
+
+
+def _titles_of(environments: Sequence[Row]) -> list[str]:
+    """Name environments so that those of different repositories differ, as in "production of shop/web"."""
+    return [" of ".join([row["name"], *_repositories_of([row])]) for row in environments]

@@ -31,7 +31,7 @@ class KeepingMaster(FakeMaster):
             case "PUT", ["registries", name]:
                 body = json.loads(await request.text())
                 self.requests.append(("PUT", path, body))
-                return web.json_response(SHOWN | {"name": name, "untrusted": body["untrusted"]})
+                return web.json_response(SHOWN | {"name": name, "untrusted": body.get("untrusted", False)})
             case "GET", ["secrets"]:
                 return web.json_response({"items": [PUSH | {"name": "token"}, PUSH], "next": None})
             case "PUT", ["secrets", _]:
@@ -100,7 +100,7 @@ def test_login_for_pushes_is_a_secret_of_its_own(
 ) -> None:
     standard_input(PASSWORD)
     assert pistage("registry", "login", "GHCR.io", "-u", "ada", "--push", "--repo", "shop", "--branch", "main") == 0
-    body = {"value": f"ada:{PASSWORD}", "repositories": ["shop"], "branches": ["main"], "tags": []}
+    body = {"value": f"ada:{PASSWORD}", "repositories": ["shop"], "branches": ["main"]}
     assert master.requests == [("PUT", "/secrets/push:ghcr.io", body)]
     assert PASSWORD not in "".join(capsys.readouterr())
     assert pistage("registry", "ls") == 0
@@ -117,7 +117,7 @@ def test_login_prompts_for_user_and_password_on_a_terminal(
     monkeypatch.setattr("sys.stdin.readline", lambda: "ada\n", raising=False)
     monkeypatch.setattr("getpass.getpass", lambda prompt: asked.append(prompt) or PASSWORD)
     assert pistage("registry", "login", "https://index.docker.io/v1/") == 0
-    body = {"username": "ada", "password": PASSWORD, "untrusted": False}
+    body = {"username": "ada", "password": PASSWORD}
     assert master.requests[-1] == ("PUT", "/registries/docker.io", body)
     assert asked == ["Password of ada at docker.io: "]
     assert "User at docker.io: " in capsys.readouterr().err

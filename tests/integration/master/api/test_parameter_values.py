@@ -50,7 +50,7 @@ async def test_every_route_parses_parameter_values_identically(tmp_path: Path) -
             await put(api, definition=DOCUMENT, inputs={}, **{"with": json.loads(AS_TEXT)})
             _, delivered = await send(api, json.dumps({"n": len(made)}).encode())
             made.append(delivered["run"]["id"])
-        await put(api, definition=DOCUMENT, inputs={name: name for name in ("version", "publish")})
+        await put(api, definition=DOCUMENT, inputs={name: name for name in ("version", "publish")}, **{"with": {}})
         made.append((await send(api, AS_JSON.encode()))[1]["run"]["id"])
         found = [await scripts(api, run_id) for run_id in made]
     assert (

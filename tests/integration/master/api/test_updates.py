@@ -80,7 +80,7 @@ async def test_only_naming_a_repository_admits_its_namesake(api: Api) -> None:
 
 async def test_a_webhook_keeps_omitted_settings(api: Api) -> None:
     settings = {"inputs": {"tag": "ref"}, "when": {"ref": ["main"]}, "untrusted": {"fork": [True]}}
-    settings |= {"events": ["push"], "changes": ["web/"], "window_s": 600}
+    settings |= {"events": ["push"], "changes": ["web/**/*.js"], "window_s": 600}
     await put(api, "webhooks/job", {"definition": FILE, "with": "version: 3.10", **settings}, 201)
     shown = await put(api, "webhooks/job", {"definition": FILE + "retry: 1\n"})
     assert {key: shown[key] for key in settings} == settings
@@ -107,7 +107,7 @@ async def test_a_schedule_keeps_omitted_settings(api: Api) -> None:
 
 async def test_a_channel_keeps_omitted_settings_but_sends_its_headers_to_no_other_url(api: Api) -> None:
     async def stored() -> Receiver:
-        async with api.master.replica.reader.snapshot() as snapshot:
+        async with api.master.context.replica.reader.snapshot() as snapshot:
             row = await notice_queries.receiver(snapshot, "default", "ops")
         return await api.master.context.credentials.revealed(codec.from_json(Receiver, row["spec"]))
 
@@ -142,7 +142,7 @@ async def test_a_registry_login_keeps_its_use_by_untrusted_runs(api: Api) -> Non
 async def test_a_repository_keeps_its_login_only_at_its_url(api: Api) -> None:
     async def change(status: int = 200, **body: Any) -> tuple[str, float | None]:
         await put(api, "repositories/tools", {"url": f"{api.url}/tools.git"} | body, status)
-        async with api.master.replica.reader.single() as snapshot:
+        async with api.master.context.replica.reader.single() as snapshot:
             stored = await repository_queries.named(snapshot, "default", "tools")
         assert stored is not None
         return (await api.master.context.remotes.credentials_of(stored)).password, stored.settings.poll_s

@@ -181,7 +181,7 @@ async def start_deploying(ci: Checked) -> wire.Assign:
     await ci.watched.look()
     await ci.agent.accept(assign := await ci.agent.receive(wire.Assign))
     about = {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
-    await ci.agent.report(c.StepStarted(**about, step_id=next(iter(assign.task.steps())).id))
+    await ci.agent.report(c.StepStarted(**about, step=next(iter(assign.task.steps())).id))
     await until(lambda: shown(ci), 60, is_there=lambda one: one["rollback_to"] and one["rollback_to"]["number"] == 2)
     return assign
 

@@ -138,12 +138,14 @@ async def test_binding_needs_one_environment_with_a_rule(tmp_path: Path) -> None
         return str(answer)
 
     async with a_production(tmp_path, KEY + DEPLOYS + APPROVE) as ci:
-        assert "pistage environment set staging --repo" in await refusal(environments=["staging"])
+        assert "pistage environment set staging --repo" in await refusal(environments=["production", "staging"])
         await set_rule(ci, "staging", repositories=[], branches=[])
-        assert "has no rule" in await refusal(environments=["staging"])
+        assert "has no rule" in await refusal(environments=["production", "staging"])
         await a_repository(ci.api, "shop/other")
         await set_rule(ci, repositories=["shop/other"])
         assert "several repositories have an environment" in await refusal(environments=["production"])
+        assert "would lose it" in await refusal(environments=["production"], repositories=["shop/other"])
+        await ci.set_secret(environments=[])
         await ci.set_secret(environments=["production"], repositories=["shop/other"])
         await ci.set_secret(repositories=[])
         assert "it belongs to another repository" in await early_refusal(ci, await ci.run_of(await ci.push()))
@@ -320,6 +322,15 @@ async def test_moving_a_value_to_another_environment_is_refused(tmp_path: Path) 
         assert await status_of(ci.api, "PUT", environments=["staging"]) == 409
         assert await status_of(ci.api, "PUT", environments=["production", "staging"]) == 200
         assert await status_of(ci.api, "PUT", environments=["staging"]) == 200
+
+
+async def test_a_rollback_without_its_secret_is_refused_before_it_pauses_the_environment(tmp_path: Path) -> None:
+    async with a_production(tmp_path, DEPLOYS + KEY) as ci:
+        assert [await ci.deploy(), await ci.deploy()] == [VALUE, VALUE]
+        assert await status_of(ci.api, "DELETE") == 204
+        status, answer = await ci.api.call("POST", "/api/v1/environments/production/rollback")
+        assert (status, "cannot deploy again" in answer["detail"]) == (409, True)
+        assert (await ci.api.call("GET", "/api/v1/environments/production"))[1]["pauses"] == []
 
 
 async def test_a_rollback_gets_its_secret_while_the_provider_is_down(tmp_path: Path) -> None:

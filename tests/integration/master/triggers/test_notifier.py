@@ -282,7 +282,7 @@ async def test_channel_can_be_tested_replaced_and_removed(tmp_path: Path) -> Non
         ]
         assert [got.body for got in receiver.got] == [b"test of test of ops"] * 2
         assert receiver.got[0].is_signed_with(SECRET)
-        assert (await put(api, receiver))["has_secret"] is False
+        assert (await put(api, receiver, secret=""))["has_secret"] is False
         assert (await api.call("DELETE", "/api/v1/notices/ops"))[0] == 204
         assert (await api.call("POST", "/api/v1/notices/ops/test"))[0] == 404
         assert (await api.call("DELETE", "/api/v1/notices/ops"))[0] == 404
@@ -485,7 +485,7 @@ async def test_format_is_inferred_from_the_url_unless_already_chosen(tmp_path: P
     async with a_master(tmp_path, **LOOPBACK) as api:
         assert [await format_after("new"), await format_after("new")] == ["mattermost"] * 2
         assert [await format_after("old", format="json"), await format_after("old")] == ["json"] * 2
-        assert [await format_after("own", body="x"), await format_after("own")] == ["json", "mattermost"]
+        assert [await format_after("own", body="x"), await format_after("own", body="")] == ["json", "mattermost"]
         assert "cannot be combined with a body template" in await format_after("both", body="x", format="slack")
         status, said = await api.call(
             "PUT", "/api/v1/notices/typo", json={"url": "http://127.0.0.1/", "body": "{{ run.urll }}"}

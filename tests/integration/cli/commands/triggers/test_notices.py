@@ -75,7 +75,7 @@ def test_channel_is_added_with_exactly_the_given_options(
 ) -> None:
     url = "https://hooks.example.org/token"
     assert pistage("notice", "add", "ops", url) == 0
-    assert master.requests[-1] == ("PUT", "/notices/ops", {"url": url, "headers": {}})
+    assert master.requests[-1] == ("PUT", "/notices/ops", {"url": url})
     told = capsys.readouterr()
     assert "ops: https://hooks.example.org/… is notified of failed, lost" in told.err
     secret, body = tmp_path / "secret", tmp_path / "body"

@@ -131,7 +131,7 @@ def test_the_value_of_a_secret_is_never_shown(verb: Verb, write: Write, answer: 
 def test_cron_add_lists_what_it_replaces(verb: Verb, write: Write) -> None:
     write(SALES)
     verb("cron add sales sales.yaml --cron @yearly --with day=a")
-    said = verb("cron add sales sales.yaml --cron @yearly --catch-up all")
+    said = verb("cron add sales sales.yaml --cron @yearly --catch-up all --unset with")
     assert changes_in(said) == [
         "overlap: skip -> queue",
         "catch_up: none -> all (limit 1000, window 168h)",

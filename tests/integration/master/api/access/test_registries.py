@@ -142,7 +142,7 @@ async def test_untrusted_run_gets_a_login_only_if_explicitly_allowed(tmp_path: P
         assert (await deliveries.send(api, {"fork": True}))[0] == 201
         assign = await agent.receive(wire.Assign)
         assert await asked(api, assign) == ("ada", PASSWORD)
-        await keep(api)  # each update must set `untrusted` again
+        await keep(api, untrusted=False)
         assert await asked(api, assign) == "forbidden"
 
 

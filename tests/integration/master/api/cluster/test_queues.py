@@ -52,8 +52,8 @@ async def test_run_blocked_by_a_queue_limit_lists_the_running_runs(tmp_path: Pat
 async def test_deleting_a_queue_resets_it_to_its_defaults(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/queues/q", json={"limit": 3})
-        status, shown = await api.call("PUT", "/api/v1/queues/q")  # an empty body sets the defaults
-        assert (status, shown["limit"], shown["placing"]) == (200, None, "spread")
+        status, shown = await api.call("PUT", "/api/v1/queues/q")  # an empty body changes nothing
+        assert (status, shown["limit"], shown["placing"]) == (200, 3, "spread")
         assert (await api.call("DELETE", "/api/v1/queues/q"))[0] == 204
         status, refused = await api.call("DELETE", "/api/v1/queues/q")
         assert status == 404 and "pistage queue ls" in refused["hint"]

@@ -24,6 +24,7 @@ import { since } from '../time.js'
  * @property {string} started_by
  * @property {string?} approved_by
  * @property {boolean} [is_good]
+ * @property {string?} repository
  * @property {boolean} is_rollback
  * @property {boolean} is_retirement
  * @property {string} created_at

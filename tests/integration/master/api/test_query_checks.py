@@ -75,7 +75,8 @@ async def test_webhook_filters_that_cannot_match_are_reported(tmp_path: Path) ->
     async with a_master(tmp_path) as api:
 
         async def put(**filters: object) -> tuple[int, list[str]]:
-            status, said = await api.call("PUT", "/api/v1/webhooks/w", json={"definition": HELLO_YAML, **filters})
+            body = {"definition": HELLO_YAML, "when": {}, "changes": [], "untrusted": False} | filters
+            status, said = await api.call("PUT", "/api/v1/webhooks/w", json=body)
             return status, [one["path"] for one in said.get("warnings") or said.get("findings") or []]
 
         assert await put(untrusted={fork: "yes"}) == (422, ["untrusted"])

@@ -33,7 +33,7 @@ CHANGES = [
     (
         "notices/chat",
         {"url": f"http://127.0.0.1/{VALUE}", "headers": {"Authorization": VALUE}, "secret": VALUE},
-        {"url": f"https://127.0.0.1/?{VALUE}"},
+        {"url": f"https://127.0.0.1/?{VALUE}", "headers": {}},
         *("url", "http://127.0.0.1/…", "https://127.0.0.1/…"),
     ),
 ]

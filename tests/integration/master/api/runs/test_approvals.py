@@ -209,7 +209,7 @@ async def test_editor_can_set_secret_values_but_not_access_rules(api: Api) -> No
         200,
         200,
     ]
-    assert await status(editor, "PUT", registry, **login) == 403
+    assert await status(editor, "PUT", registry, **login, untrusted=False) == 403
     assert [await status(who, "DELETE", registry) for who in (editor, admin)] == [403, 204]
 
 

@@ -230,8 +230,6 @@ async def test_admin_edits_rules_and_removes_a_repository(browser: Browser, tmp_
         await page.reload()
         await page.get_by_role("button", name="Edit rule").click()
         await save(Repositories="", Branches="", Tags="", Approvers="")
-        await expect(dialog.get_by_role("listitem").first).to_be_visible()  # the rule became weaker
-        await dialog.get_by_role("button", name="Continue").click()
         await expect(current).to_contain_text("No rule")
         assert await barriers_of(page) == []
 

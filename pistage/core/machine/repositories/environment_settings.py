@@ -76,14 +76,17 @@ def create(tx: Transaction, key: EnvironmentKey) -> str:
     return ""
 
 
-def put(tx: Transaction, command: c.PutEnvironment) -> None:
-    """Replace the rule of an environment, creating the environment if necessary."""
+def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
+    """Replace the rule of an environment, creating the environment if necessary. The result has the `replaced` rule."""
     repository_ids = tuple(_repository_id(tx, command.project, name) for name in command.rule.repositories)
     key = _find_or_create(tx, command)
-    _replace_rule(tx, key, command, repository_ids)
+    old_rule = _replace_rule(tx, key, command, repository_ids)
     # Deployments that have not started may now belong to an environment with the same name in another scope.
     environment_scopes.reassign_all(tx, key.project, key.name)
     _recheck_waiting_deployments(tx, key)
+    if _has_older_master(tx):
+        return {}
+    return {"replaced": codec.to_json(EnvironmentRule, old_rule)}  # no caller reads it, but it enters the state digest
 
 
 def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:
@@ -148,8 +151,8 @@ def _find_or_create(tx: Transaction, command: c.PutEnvironment) -> EnvironmentKe
 
 def _replace_rule(
     tx: Transaction, key: EnvironmentKey, command: c.PutEnvironment, repository_ids: tuple[str, ...]
-) -> None:
-    """Store the rule of `command`. A create-only request may not replace one."""
+) -> EnvironmentRule:
+    """Store the rule of `command`, and return the previous rule. A create-only request may not replace one."""
     stored, created_index = tx.db.execute(f"SELECT rule, created_index FROM environment WHERE {NAMED}", key).fetchone()
     # Decode it, because masters of different releases have stored different defaults.
     old_rule: EnvironmentRule = codec.from_json(EnvironmentRule, stored)
@@ -161,6 +164,7 @@ def _replace_rule(
     rule = replace(command.rule, repository_ids=repository_ids, owns_subject=owns_subject)
     values = (*key, codec.to_json(EnvironmentRule, rule), tx.index)
     tx.db.execute(f"UPDATE environment SET rule = ?4, fence = ?5 WHERE {NAMED}", values)
+    return old_rule
 
 
 def _keeps_legacy_subject(created_index: int, old: EnvironmentRule, new: EnvironmentRule) -> bool:
@@ -184,7 +188,7 @@ def _recheck_waiting_deployments(tx: Transaction, key: EnvironmentKey) -> None:
 def _has_older_master(tx: Transaction) -> bool:
     """Return whether some master runs a release from before pauses were introduced.
 
-    Such a master does not reject misspellings. All masters must then act like it.
+    Such a master neither returns the replaced rule nor rejects misspellings. All masters must then act like it.
     """
     return not environment_scopes.has_pauses(tx.db)
 

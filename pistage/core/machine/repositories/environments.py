@@ -68,8 +68,8 @@ WAITS_FOR_SLOT: Final = f"""
 def carry_out(tx: Transaction, command: c.EnvironmentCommand) -> dict[str, object]:
     """Apply a command that changes an environment, or that decides whether waiting deployments may proceed."""
     if isinstance(command, c.PutEnvironment):
-        environment_settings.put(tx, command)
-    elif isinstance(command, c.DeleteEnvironment):
+        return environment_settings.put(tx, command)
+    if isinstance(command, c.DeleteEnvironment):
         environment_settings.delete(tx, command)
     elif isinstance(command, c.FreezeEnvironment):
         environment_settings.freeze(tx, command)

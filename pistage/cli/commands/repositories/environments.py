@@ -21,7 +21,6 @@ from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client, all_items
 from pistage.core.repositories.environments import SHARED, SUBMITTED, EnvironmentRule, PauseKind
-from pistage.errors import Code, PistageError
 lazy from pistage.cli.foreground import follow_or_detach
 
 if TYPE_CHECKING:
@@ -153,7 +152,9 @@ def _rule_line(shown: Any) -> str:
 
 @environment_verb.command(
     "set",
-    help="""Set which repositories, branches and tags may deploy, and who must approve. This replaces the whole rule.
+    help="""Set which repositories, branches and tags may deploy, and who must approve.
+
+    Settings that you omit keep their values. A list replaces the stored one, and --branch and --tag are one list.
 
     The rule applies whatever a pipeline file says. It also guards the secrets that are set with --environment.
     """,
@@ -162,12 +163,14 @@ def _rule_line(shown: Any) -> str:
 @click.option("--repo", "repositories", multiple=True, metavar="NAME", help="A repository that may deploy; repeatable.")
 @click.option("--branch", "branches", multiple=True, metavar="PATTERN", help="Only these branches; repeatable.")
 @click.option("--tag", "tags", multiple=True, metavar="PATTERN", help="Only these tags; repeatable.")
+@click.option("--any-ref", is_flag=True, help="Remove the branch and tag restrictions.")
 @click.option(
     "--approved-by",
     multiple=True,
     metavar="WHO",
     help="Require an approval by this user, role:ROLE or group:GROUP, other than who started the run; repeatable.",
 )
+@click.option("--no-approval", is_flag=True, help="Remove the approval requirement.")
 @click.option(
     "--shared/--no-shared",
     "is_shared",
@@ -180,22 +183,37 @@ def _rule_line(shown: Any) -> str:
 @stdio.result_option
 @connected()
 async def set_environment(
-    client: Client, *, name: str, is_cleared: bool, fmt: str, is_shared: bool | None = None, **rule: Any
+    client: Client, *, name: str, is_cleared: bool, fmt: str, is_shared: bool | None = None, **rule_options: Any
 ) -> None:
-    # `rule` holds the repeatable options: `repositories`, `branches`, `tags` and `approved_by`.
-    if is_cleared and len(rule["repositories"]) == 1:  # --repo selects the environment, and is no part of a rule
-        [repository] = rule["repositories"]
-        rule["repositories"] = ()
-    else:
-        repository = ""
-    has_rule = any(rule.values())
-    if (is_cleared and has_rule) or (not is_cleared and not has_rule):
-        raise click.UsageError("give either --repo, with any --branch, --tag and --approved-by, or --no-rule")
+    rule = _changes_of_rule(**rule_options)
+    repository = ""
+    if is_cleared:
+        selected = rule.pop("repositories", ())  # --repo selects the environment, and is no part of a rule
+        if rule or len(selected) > 1:
+            raise click.UsageError("--no-rule takes at most one --repo, and no other part of a rule")
+        repository = next(iter(selected), "")
+        rule = {"repositories": ()}
+    elif not rule and is_shared is None:
+        raise click.UsageError("nothing to set: give --repo, --branch, --tag, --approved-by or --no-rule")
     shown = await client.put_environment(name, is_shared=is_shared, repository=repository, **rule)
     stdio.print_message(_rule_line(shown))
     for finding in shown.get("warnings") or []:
         stdio.print_message(findings.line(finding, name), fg="yellow")
     stdio.print_result(shown, fmt=fmt)
+
+
+def _changes_of_rule(*, any_ref: bool, no_approval: bool, **lists: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
+    """Return the lists of a rule that the options name. An empty list removes its restriction."""
+    if any_ref and (lists["branches"] or lists["tags"]):
+        raise click.UsageError("--any-ref cannot be used with --branch or --tag")
+    if no_approval and lists["approved_by"]:
+        raise click.UsageError("--no-approval cannot be used with --approved-by")
+    changes = {key: items for key, items in lists.items() if items}
+    if any_ref:
+        changes["branches"] = ()
+    if no_approval:
+        changes["approved_by"] = ()
+    return changes
 
 
 @environment_verb.command("freeze", help="Hold back all deployments except rollbacks. A running deployment continues.")
@@ -256,14 +274,13 @@ async def resume_environment(
     help="""Pause an environment, deploy the last different good release again, and follow the new run.
 
     A second rollback goes further back. If several repositories or tasks deploy there, name one with --repo or --to.
+    While the repository is deploying there, choose with --to or --cancel-running.
     Approvals and the rules of secrets apply. Exit codes: 0 succeeded, 1 failed, 3 cancelled.
     """,
 )
 @click.argument("name")
 @click.option("--to", metavar="RUN", help="Deploy this run instead of the previous release.")
-@click.option(
-    "--cancel-running", is_flag=True, help="Cancel the repository's running deployment instead of waiting for it."
-)
+@click.option("--cancel-running", is_flag=True, help="Cancel the repository's running deployment, and replace it.")
 @click.option("--repo", "repository", default="", metavar="NAME", help="The repository whose deployment to roll back.")
 @add_follow_options
 @stdio.result_option
@@ -293,9 +310,9 @@ async def _roll_back(
     async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
         client = connection.client
+        if to is None and cancel_running:
+            to = _release_before_running(await client.fetch_environment(name, repository=repository))
         target = None if to is None else await references.with_run(client.fetch_run, to)
-        if target is None and not cancel_running:
-            _confirm_replacing(await client.fetch_environment(name, repository=repository))
         run = await client.roll_back(name, to=None if target is None else target["id"], repository=repository)
         # Without --to, the master has chosen the target, and the new run is a retry of it.
         target = target or await client.fetch_run(str(run["retry_of"]))
@@ -307,22 +324,15 @@ async def _roll_back(
         return await follow_or_detach(connection, run, follow)
 
 
-def _confirm_replacing(shown: Any) -> None:
-    """Warn that a rollback would replace a running deployment, which may be the fix, and ask on a terminal."""
+def _release_before_running(shown: Any) -> str | None:
+    """Return the run that --cancel-running goes back to, or None if no deployment runs or no target is clear.
+
+    The option says that the running deployment is the bad one. The masters never assume that.
+    """
     current = shown["current"]
     target = shown.get("rollback_to")
-    if not current or not target:
-        return
-    is_deploying = current["state"] == "running" and not current["is_rollback"]
-    if not is_deploying or current["repository"] != target["repository"]:
-        return
-    warning = (
-        f"{_run_of(current)} is still deploying, and the rollback would then replace it with {_run_of(target)}; "
-        f"if {_run_of(target)} is the bad release, let that deployment finish, or choose another release with --to"
-    )
-    stdio.print_message(terminal.one_line(warning), fg="yellow")
-    if terminal.is_interactive() and not terminal.confirms("Continue?"):
-        raise PistageError(Code.CONFLICT, "nothing was rolled back", hint="pistage environment show lists the releases")
+    is_deploying = bool(current) and current["state"] == "running"
+    return str(target["run_id"]) if is_deploying and target else None
 
 
 async def _clear_the_way(client: Client, shown: Any, run: Any, *, cancel_running: bool) -> None:

@@ -93,7 +93,7 @@ _DECLINED = 3  # the same exit code as for a cancelled run
 @options.ref_options
 @event_options
 @click.option(
-    "--yes", "is_confirmed", is_flag=True, help="Let a simulated event deploy and use secrets without asking."
+    "--yes", "is_confirmed", is_flag=True, help="Let a working tree deploy, and a simulated event use secrets."
 )
 @click.option("--now", "is_now", is_flag=True, help="Run now, even if the pipeline has a schedule or `after`.")
 @click.option(
@@ -162,7 +162,7 @@ def run_verb(
             # The run is local, so suggested commands, such as `pistage watch`, must bypass a configured server.
             follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
             must_ask = bool(event or like) and not is_confirmed
-            start = partial(_run_tree_locally, top, choose(), option_keys, must_ask=must_ask)
+            start = partial(_run_tree_locally, top, choose(), option_keys, must_ask=must_ask, may_deploy=is_confirmed)
         # `follow.report` is set for JSON or YAML output. Without a target, several files may run, so that is a list.
         return _run_and_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
 
@@ -260,14 +260,16 @@ def _run_and_list(start: _StartRuns, follow: FollowOptions, fmt: str) -> int:
 
 
 async def _run_tree_locally(
-    top: Path, files: TreeFiles, option_keys: dict[str, Any], follow: FollowOptions, *, must_ask: bool
+    top: Path, files: TreeFiles, option_keys: dict[str, Any], follow: FollowOptions, *, must_ask: bool, may_deploy: bool
 ) -> int:
     """Run the pipeline files in sequence, continuing after failures. Return the first nonzero exit code, or 0.
 
-    `top` is the root of the working tree. With `must_ask`, the user must first confirm deployments and use of secrets.
+    `top` is the root of the working tree. With `must_ask`, the user must first confirm the use of secrets.
     """
     _load_screen()  # before a run starts, so that Ctrl-C can cancel it at once
     open_paths = [one["source"] for one in option_keys.get("mounts", ())]
+    if may_deploy:
+        option_keys = option_keys | {"deploy": True}
     exit_codes = {}
     lacks_secrets = False
     async with connect(

@@ -86,7 +86,7 @@ def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
     _recheck_waiting_deployments(tx, key)
     if _has_older_master(tx):
         return {}
-    return {"replaced": codec.to_json(EnvironmentRule, old_rule)}
+    return {"replaced": codec.to_json(EnvironmentRule, old_rule)}  # no caller reads it, but it enters the state digest
 
 
 def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:

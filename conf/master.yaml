@@ -29,7 +29,7 @@ log_entries_kept: 10000
 
 # The agents' heartbeat interval, and how long an agent may be out of contact before it stops its tasks.
 heartbeat: 2s
-lease: 20s
+# lease: 5m
 
 # Below this much free space, new logs and runs are rejected.
 disk_free_min: 256Mi

@@ -47,7 +47,7 @@ from pistage.background import start_in_group
 from pistage.client.shells.connection import ShellConnection
 from pistage.config.services import AgentConfig
 from pistage.core import ids
-from pistage.core.attempt_events import Finished
+from pistage.core.attempt_events import Accepted, Finished
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, OnPartition
 from pistage.errors import Code, PistageError
@@ -778,11 +778,14 @@ class AgentService:
         self._drain_progress.set()
         for event in self._reports.on_reported(number):
             runner = self._runners.get(event.attempt_id)
-            if runner is None or not isinstance(event, Finished) or event.attempt_id in refused:
+            if runner is None or event.attempt_id in refused:
                 continue
-            runner.is_acknowledged = True
-            if runner.is_done:
-                self._forget(self._entries[event.attempt_id])
+            if isinstance(event, Accepted):
+                runner.confirm()
+            elif isinstance(event, Finished):
+                runner.is_acknowledged = True
+                if runner.is_done:
+                    self._forget(self._entries[event.attempt_id])
         for attempt_id in refused:
             self._abandon(attempt_id, "the masters rejected its reports as outdated")
 

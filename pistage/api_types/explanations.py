@@ -66,6 +66,7 @@ class Running(TypedDict, total=False):
     attempt: int
     is_accepted: bool  # the agent has started the attempt; until then, it is only assigned
     is_connected: bool  # whether the agent has a session with the leader
+    waits_until: str | None  # when the attempt is given up unless the agent reconnects; null while it is connected
     since: str | None
     background_steps: list[str]  # `async` steps that are still running after all other steps have finished
 

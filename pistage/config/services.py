@@ -338,7 +338,7 @@ class MasterConfig(_Section):
         Seconds,
         "time without contact to a master after which an agent stops its tasks and is soon marked as lost; same"
         " on every master",
-    ] = 20.0
+    ] = 300.0
     lost_agents_kept: Annotated[
         Wait,
         "how long a lost agent stays listed, unless it is drained; same on every master",
@@ -608,7 +608,7 @@ class AgentConfig(_Section):
     output_wait: Annotated[
         Seconds,
         "how long a step may be blocked because no master can store its logs, before it fails",
-    ] = 120.0
+    ] = 300.0
     disk_free_min: Annotated[
         Bytes | None, "free disk space below which the agent accepts no tasks (default: depends on the disk's size)"
     ] = None

@@ -330,6 +330,7 @@ STORED_REMOVALS_MAX: Final = 1_000  # artifacts or caches removed per Raft comma
 # --- the session between agent and master ------------------------------------------------------------------
 SESSION_MESSAGE_BYTES_MAX: Final = 8 * MIB
 LEASE_MAX_S: Final = 3_600  # the longest lease that an agent may request
+SILENCE_MAX_S: Final = 20.0  # after this, a silent agent gets no work, and a master that is cut off stops answering
 SLOTS_DEFAULT_PER_CPU: Final = 4
 REPORT_BATCH_MAX: Final = 256  # attempt events in one message from an agent
 

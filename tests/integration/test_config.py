@@ -162,7 +162,7 @@ def test_address_is_split_into_host_and_port() -> None:
 
 def test_the_shipped_configuration_files_are_valid() -> None:
     conf = ROOT / "conf"
-    assert load(MasterConfig, environ={}, file=conf / "master.yaml").settings.lease == 20
+    assert load(MasterConfig, environ={}, file=conf / "master.yaml").settings.lease == 300
     assert load(AgentConfig, environ={}, file=conf / "agent.yaml").settings.runtime == "docker"
 
 

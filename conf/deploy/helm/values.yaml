@@ -17,7 +17,6 @@ master:
   # Master settings. The chart sets the data directory, addresses, TLS, token and cluster key.
   settings:
     election_timeout: 2s
-    lease: 60s # must cover a restart of the agent's pod, or of a single master's pod
   storage: {size: 20Gi, class: ""} # needs fast fsync
   resources: {requests: {cpu: 250m, memory: 256Mi}}
   env: []

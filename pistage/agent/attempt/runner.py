@@ -134,6 +134,7 @@ class Runner:
         self._outbox = outbox
         self._stops = StopController(check_lease)
         self._publish = publish
+        self._acceptance_committed = asyncio.Event()
         self._requeued_failures: set[FailureClass] = set()  # these return the task to the queue if no step has started
         self._masks = Masks(())  # all values to mask; replaced when the attempt starts and when a step adds one
         agent = AgentFacilities(
@@ -263,6 +264,10 @@ class Runner:
         log.info("attempt=%s task=%s %s %s", self.attempt_id, self._assign.task.name, result.state, reason)
 
     # --- requests from the agent ---
+
+    def confirm(self) -> None:
+        """Let the attempt begin, because the masters have committed its `Accepted` event."""
+        self._acceptance_committed.set()
 
     def cancel(self, reason: str, *, cleanup_s: float = limits.CLEANUP_S) -> None:
         """Cancel the attempt: stop its steps, first with SIGTERM and then with SIGKILL.
@@ -403,12 +408,27 @@ class Runner:
         self._timeout_timer = self._time_out_in(self._deadlines.time_left_s())
         try:
             async with running(self._resolve_tags()):
+                if self._assign.task.services:  # they start during the preparation
+                    await self._wait_for_confirmation()
                 await self._prepare()
+                await self._wait_for_confirmation()
                 async with self._parts.files.checkpoints():
                     is_ok = await AttemptWalk(self._steps, self._stops, self.holds).through(self._assign.task.body)
         finally:
             self._timeout_timer.cancel()
         return self._result_of_steps(is_ok=is_ok)
+
+    async def _wait_for_confirmation(self) -> None:
+        """Wait until the masters know that this agent has the attempt.
+
+        Until then they may give the task to another agent without waiting for the lease, so no step may begin, not
+        even a cleanup step.
+        """
+        if self._acceptance_committed.is_set() or self._has_begun_steps():
+            return
+        with self._stopping_on_failure():
+            async with self._stops.scope(cases=_CLEANUP_CONDITIONS):
+                await self._acceptance_committed.wait()
 
     def _allow_requeue_if_refused(self) -> None:
         """Let the task return to the queue if this agent goes on to reject it, so that another agent can try it."""

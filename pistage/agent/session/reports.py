@@ -10,13 +10,13 @@ from typing import NamedTuple
 
 from pistage.background import wait_at_most
 from pistage.core import codec, limits
-from pistage.core.attempt_events import AttemptEvent, Finished
+from pistage.core.attempt_events import Accepted, AttemptEvent, Finished
 from pistage.wire import EventReport
 
 #: Each report costs the masters one commit, so events are batched. While a report is unacknowledged, new events wait up
 #: to this long for its acknowledgement.
 _GATHER_MAX_S = 0.1
-#: New events wait up to this long for a `Finished` event to follow, so that a short attempt needs only one report.
+#: New events wait up to this long for a `Finished` event to follow, so that a short attempt's steps need one report.
 _END_WAIT_S = 0.02
 _RESULTS_BYTES_MAX = limits.MIB
 
@@ -42,7 +42,7 @@ class Reports:
         self._last_report_number = 0
         self._queue_changed = asyncio.Event()
         self._report_acknowledged = asyncio.Event()
-        self._attempt_finished = asyncio.Event()  # set by a `Finished` event, and cleared by the next report
+        self._has_urgent_event = asyncio.Event()  # set by `Accepted` and `Finished`, and cleared by the next report
 
     @property
     def has_any(self) -> bool:
@@ -55,8 +55,8 @@ class Reports:
         The caller must first record it in the write-ahead log.
         """
         self._events.append(event)
-        if isinstance(event, Finished):
-            self._attempt_finished.set()
+        if isinstance(event, Accepted | Finished):  # the first step, or the next task, waits for the commit
+            self._has_urgent_event.set()
         self._queue_changed.set()
 
     def begin_session(self, first: Sequence[AttemptEvent] = ()) -> None:
@@ -90,7 +90,7 @@ class Reports:
                 await self._queue_changed.wait()
                 await self._wait_for_more_events()
                 continue
-            self._attempt_finished.clear()
+            self._has_urgent_event.clear()
             batch = self._next_batch()
             self._last_report_number += 1
             self._sent_count += len(batch)
@@ -128,7 +128,7 @@ class Reports:
 
     async def _wait_for_more_events(self) -> None:
         """Wait briefly for more events, so that they go into the same report."""
-        await wait_at_most(self._attempt_finished, _END_WAIT_S)
+        await wait_at_most(self._has_urgent_event, _END_WAIT_S)
         if self._sent_reports:
             self._report_acknowledged.clear()
             await wait_at_most(self._report_acknowledged, _GATHER_MAX_S)

@@ -53,6 +53,15 @@ def absent_agent(task: Mapping[str, Any]) -> str:
     return terminal.one_line(f"the agent {running['agent_name'] or running['agent_id']} is not connected")
 
 
+def agent_wait_text(task: Mapping[str, Any]) -> str:
+    """Describe how long a task waits for its disconnected agent. `task` is as for `absent_agent`."""
+    until = task["running"].get("waits_until")
+    if until is None:  # a master of the previous release does not tell
+        return AGENT_RECONNECT_NOTE
+    left_s = max(0.0, -(stdio.elapsed_s({"started_at": until}) or 0.0))
+    return f"the task waits {stdio.duration(left_s)} more for it, and then the attempt is lost"
+
+
 def notes_of_step(holds: Sequence[Mapping[str, Any]], step: str) -> Iterator[str]:
     """Yield notes on how a step's earlier debugging pauses ended, such as "resumed by ada".
 

@@ -11,7 +11,7 @@ const since = (from, now) => duration(now - moment(from))
 
 // Lines of text from an item of `GET /runs/{id}/why`.
 export function explain(task, now = Date.now()) {
-  return [stateLine(task, now), ...waitingLines(task.waiting), ...task.attempts.flatMap((attempt) => retryLines(attempt, task)), cancelledLine(task)].filter(Boolean)
+  return [stateLine(task, now), absentAgentLine(task.running, now), ...waitingLines(task.waiting), ...task.attempts.flatMap((attempt) => retryLines(attempt, task)), cancelledLine(task)].filter(Boolean)
 }
 
 function stateLine({ state, reason, needs, running, waiting, approval }, now) {
@@ -30,6 +30,12 @@ function stateLine({ state, reason, needs, running, waiting, approval }, now) {
     return begun < 0 ? `Retrying in ${duration(-begun)}${until}.` : `${waiting.holds.length ? 'Queued' : 'Waiting for an agent'} for ${duration(begun)}${until}.`
   }
   return reason ? sentence(reason) : ''
+}
+
+function absentAgentLine(running, now) {
+  if (!running?.waits_until) return ''
+  const left = duration(Math.max(0, moment(running.waits_until) - now))
+  return `The agent is not connected. The task waits ${left} more for it, and then the attempt is lost.`
 }
 
 const NAMED = 20

@@ -45,6 +45,7 @@ from pistage.core.commands.agents import (
     AssignAgent,
     LoseAgent,
     PauseLosses,
+    RecallUnaccepted,
     RegisterAgent,
     RemoveAgent,
     SetAgentDrain,

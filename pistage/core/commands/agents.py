@@ -29,6 +29,18 @@ class LoseAgent(Tagged, tag="lose_agent"):
     reason: str
 
 
+class RecallUnaccepted(Tagged, tag="recall_unaccepted", since=9):
+    """Queue the tasks again whose attempts a silent agent has not accepted.
+
+    The agent must have the feature `RELEASE_0_8`: it then starts nothing of an attempt until `Accepted` is committed.
+    """
+
+    at: int = 0
+    agent_id: str
+    epoch: int
+    reason: str
+
+
 class PauseLosses(Tagged, tag="pause_losses"):
     """Suspend the detection of lost agents until the time `until`.
 
@@ -86,4 +98,13 @@ class RemoveAgent(Tagged, tag="remove_agent"):
     keeps_gangs: Annotated[bool, Since(5)] = False
 
 
-AgentCommand = RegisterAgent | LoseAgent | PauseLosses | SetAgentDrain | AdvanceDrains | AssignAgent | RemoveAgent
+AgentCommand = (
+    RegisterAgent
+    | LoseAgent
+    | RecallUnaccepted
+    | PauseLosses
+    | SetAgentDrain
+    | AdvanceDrains
+    | AssignAgent
+    | RemoveAgent
+)

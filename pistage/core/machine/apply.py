@@ -163,6 +163,8 @@ def _carry_out_for_agents(tx: Transaction, command: c.AgentCommand) -> dict[str,
     match command:
         case c.RegisterAgent():
             return agents.register(tx, command)
+        case c.RecallUnaccepted():
+            return agents.recall_unaccepted(tx, command)
         case c.LoseAgent():
             return agents.lose(tx, command)
         case c.PauseLosses():

@@ -36,6 +36,8 @@ _HELLO_TIMEOUT_S = 10.0
 _OUTGOING_MAX = 4096  # queued messages; when the queue is full, the session closes and the agent reconnects
 _AGENT_TEXT_CHARS_MAX = 200  # for text that an agent sends, such as its reason for not accepting work
 _PING_S = 2.0  # a live process responds to a ping within this time
+#: The default lease until every master is upgraded. A leader of 0.7.0 would not wait for a longer one to expire.
+_UPGRADE_LEASE_S = 20.0
 _TICK_S = 0.5
 _LATE_MAX_S = 0.5  # a longer event loop delay means that the process was suspended
 
@@ -50,6 +52,7 @@ class Sessions:
         *,
         heartbeat_s: float,
         lease_s: float,
+        is_lease_default: bool = False,
         credentials: AgentCredentials | None = None,
         own_files: AgentFileAccess | None = None,
         url_of_run: assignment_queries.UrlOfRun | None = None,
@@ -64,6 +67,7 @@ class Sessions:
         self._replication = replication
         self._heartbeat_s = heartbeat_s
         self._lease_s = lease_s
+        self._is_lease_default = is_lease_default
         self.opened_at = time.monotonic()  # when this master last became the leader
         self._listening_since = self.opened_at  # the same, but also reset after this process was suspended
         self._sessions: dict[str, AgentSession] = {}
@@ -292,7 +296,8 @@ class Sessions:
         session.is_ephemeral = info.is_ephemeral
         session.is_understated = is_understated
         session.invited = invited_in(request)
-        session.lease_s = max(self._lease_s, info.lease_s)
+        session.has_short_lease = self._is_lease_default and self._replica.command_version < versions.LONG_LEASE_SINCE
+        session.lease_s = max(_UPGRADE_LEASE_S if session.has_short_lease else self._lease_s, info.lease_s)
         session.is_early = is_early
         if is_early:
             session.is_leaving = True

@@ -49,9 +49,10 @@ class AgentSession(Mutable, kw_only=False):
     refusal: str = ""  # the agent's reason for not accepting work, if it gave one
     is_ephemeral: bool = False  # the agent will not return once it has left
     is_idle: bool = False  # the agent is idle and wants to exit
-    # The next two flags are set only while some master of the cluster runs an older release.
+    # The next three flags are set only while some master of the cluster runs an older release.
     is_understated: bool = False  # registered without features and `is_ephemeral`, which those masters cannot store
     is_early: bool = False  # registered without runtimes and slots, because its runtime needs newer masters
+    has_short_lease: bool = False  # it got the default lease of those masters
     lease_s: float = 0.0
     clock_offset_ms: int | None = None  # offset of the machine's clock, as reported by the agent
     invited: InvitedAgent | None = None  # None if the agent uses the cluster token
@@ -187,10 +188,12 @@ class SessionTraffic:
                     raise PistageError(Code.INVALID, f"unexpected message from an agent: {type(other).__name__}")
 
     def _must_register_again(self) -> bool:
-        """Return whether the agent was registered without fields that all masters have since come to support."""
+        """Return whether the agent's registration lacks fields or a lease that all masters support by now."""
         session = self._session
         version = self._replica.command_version
         if session.is_understated and version > versions.FIRST:
+            return True
+        if session.has_short_lease and version >= versions.LONG_LEASE_SINCE:
             return True
         return session.is_early and version >= versions.OFFERS_SINCE
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 from pistage.config.services import MasterConfig
 from pistage.core.commands import versions
+from pistage.core.limits import SILENCE_MAX_S
 from pistage.core.machine import Outcome
 from pistage.master.access.authorization import ClientGate
 from pistage.master.access.directory import Directory
@@ -228,6 +229,7 @@ class ApiContextBuilder:
             replication,
             heartbeat_s=self.settings.heartbeat,
             lease_s=self.settings.lease,
+            is_lease_default="lease" not in self.settings.model_fields_set,
             credentials=agent_credentials,
             own_files=own_files,
             url_of_run=self.url_of_run,
@@ -243,7 +245,7 @@ class ApiContextBuilder:
         replica = self.replica
         directory = Directory(replica, self.settings.projects)
         logins = Logins(replica, self.peers, self.token, clock.now_ms, directory)
-        is_cut_off = partial(replica.is_cut_off, self.settings.lease)
+        is_cut_off = partial(replica.is_cut_off, min(self.settings.lease, SILENCE_MAX_S))
         return _AccessParts(
             directory=directory,
             logins=logins,
@@ -279,7 +281,9 @@ class ApiContextBuilder:
         replica = self.replica
         retirement = Retirement(replica, sessions)
         return _UpkeepParts(
-            failure_detector=FailureDetector(replica, sessions, lease_s=settings.lease, retirement=retirement),
+            failure_detector=FailureDetector(
+                replica, sessions, lease_s=settings.lease, heartbeat_s=settings.heartbeat, retirement=retirement
+            ),
             retention=OutputRetention(replica, clock.earliest_ms),
             cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
             resolver=RuntimeExpressionResolver(replica),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ import aiohttp
 from pistage import raft, wire
 from pistage.config.services import MasterConfig
 from pistage.core import commands as c
+from pistage.core.limits import SILENCE_MAX_S
 from pistage.core.model import AgentInfo, Capacity, Result, State, StreamEnd
 from pistage.core.plans.plan import FailureClass
 from pistage.master.consensus.raft_log import Identity, RaftLog
@@ -79,7 +80,10 @@ class Api:
 
 @asynccontextmanager
 async def a_master(data_dir: Path, *, token: str | None = TOKEN, **settings: Any) -> AsyncIterator[Api]:
-    given = {"data_dir": data_dir, "listen": "127.0.0.1:0", "disk_free_min": 0} | settings
+    """Run a master. Its lease is short, because idle minutes cost CPU; `lease=None` gives it the default one."""
+    given = {"data_dir": data_dir, "listen": "127.0.0.1:0", "disk_free_min": 0, "lease": SILENCE_MAX_S} | settings
+    if given["lease"] is None:
+        del given["lease"]
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     async with (
         Master(MasterConfig(**given), token=token) as master,
@@ -129,6 +133,13 @@ class FakeAgent:
             await self.send(wire.AgentHeartbeat(number=0))
             await asyncio.sleep(every_s)
 
+    async def stay_connected(self) -> None:
+        """Send frames that need no answer until cancelled, so that the master does not find the agent silent."""
+        with suppress(ConnectionError):
+            while not self.socket.closed:
+                await asyncio.sleep(SILENCE_MAX_S / 4)
+                await self.socket.pong()
+
     async def report(self, *events: c.AttemptEvent) -> wire.Reported:
         self._number += 1
         await self.send(wire.EventReport(number=self._number, events=events))
@@ -175,9 +186,18 @@ async def an_agent(
     incarnation: str = "i1",
     held: tuple[wire.HeldAttempt, ...] = (),
     config_file: str = "",
+    is_silent: bool = False,
     **about: Any,
 ) -> AsyncIterator[tuple[FakeAgent, wire.Welcome]]:
+    """Connect a fake agent. It sends no heartbeats, but with a long lease it stays connected unless `is_silent`."""
     async with api.session.ws_connect(api.url + "/agent/v1/session", max_msg_size=8 << 20) as socket:
         agent = FakeAgent(socket, agent_id or wire.new_id())
         await agent.send(wire.Hello(info=an_info(agent.id, incarnation, **about), held=held, config_file=config_file))
-        yield agent, await agent.receive(wire.Welcome)
+        welcome = await agent.receive(wire.Welcome)
+        staying = asyncio.create_task(agent.stay_connected())  # noqa: TID251 - a TaskGroup would wrap errors
+        if is_silent or welcome.lease_s <= SILENCE_MAX_S:
+            staying.cancel()
+        try:
+            yield agent, welcome
+        finally:
+            staying.cancel()

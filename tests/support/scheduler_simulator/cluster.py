@@ -22,7 +22,7 @@ from pistage.master.planning.runtime_expressions import RuntimeExpressionResolve
 from pistage.master.triggers.waits import WaitTimer
 from tests.support.core.machine.snapshot import Snapshot
 from tests.support.databases import open_database
-from tests.support.scheduler_simulator.sessions import Sessions
+from tests.support.scheduler_simulator.sessions import HEARTBEAT_S, Sessions
 
 if TYPE_CHECKING:
     from tests.support.scheduler_simulator.world import World
@@ -167,7 +167,7 @@ class Master:
         self.listeners: list[Callable[[Outcome], None]] = []
         self.sessions = Sessions(world, self)
         self.dispatch = Dispatcher(self, self.sessions, Logs())  # type: ignore[arg-type]
-        self.losses = FailureDetector(self, self.sessions, lease_s=world.lease_s)  # type: ignore[arg-type]
+        self.losses = FailureDetector(self, self.sessions, lease_s=world.lease_s, heartbeat_s=HEARTBEAT_S)  # type: ignore[arg-type]
         self.sessions.on_change(self.dispatch.wake)
         self.resolver = RuntimeExpressionResolver(self, on_thread=_at_once)  # type: ignore[arg-type]
         self.waits = WaitTimer(self, self.now_ms, on_thread=_at_once)  # type: ignore[arg-type]

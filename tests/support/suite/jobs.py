@@ -155,7 +155,7 @@ _JOBS: Final = (
         summary="killed, stopped and partitioned masters, agents and engines",
         paths=(
             *_e2e("agent_loss", "artifact_transfer_faults", "chaos", "engine_killed", "failures", "log_faults"),
-            *_e2e("partition", "recovery"),
+            *_e2e("outages", "partition", "recovery"),
             "tests/system/master/test_killed_backups.py",
         ),
         provides=(*_HOST, "engine"),

@@ -17,7 +17,7 @@ from pistage.cli.local.tree_paths import find_tree_root
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.approvals import explained_lines
 from pistage.cli.screen.failures import failure_lines
-from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent, command_lines, held_text
+from pistage.cli.screen.holds import absent_agent, agent_wait_text, command_lines, held_text
 from pistage.cli.screen.problems import problem_lines
 from pistage.cli.screen.progress import (
     RETRIES,
@@ -261,7 +261,7 @@ def _holds(task: Any, title: str) -> Iterator[str]:
 def _wait_reasons(task: Any) -> Iterator[str]:
     """Yield the reasons why a task is waiting: general reasons first, then those of each agent."""
     if absent := absent_agent(task):
-        yield f"{absent}: {AGENT_RECONNECT_NOTE}"
+        yield f"{absent}: {agent_wait_text(task)}"
     running = task.get("running") or {}
     steps = running.get("background_steps")
     if steps:

@@ -40,6 +40,11 @@ DUE_DRAINS = f"""
 SELECT id, name, IIF({IS_BUSY}, NULL, 'released') AS phase FROM agent
 WHERE drain_until <= ? AND drain_phase IS NOT phase ORDER BY id
 """
+#: Selects the attempts that an agent has not accepted, given the agent's id and epoch.
+UNACCEPTED = """
+SELECT attempt.id FROM agent CROSS JOIN attempt INDEXED BY attempt_by_agent ON attempt.agent_id = agent.id
+WHERE agent.id = ? AND agent.epoch = ? AND attempt.state = 'queued' ORDER BY attempt.id
+"""
 _UPSERT = """
 INSERT INTO agent (id, name, incarnation, epoch, state, reason, is_draining, info,
                    cpus_milli, memory_bytes, gpus, slots, at)
@@ -98,6 +103,18 @@ def _lose_attempts(tx: Transaction, agent_id: str, reason: str) -> list[str]:
         attempts.end(tx, attempt_id, Result(state=State.LOST, failure=FailureClass.LOST, reason=reason))
     lost_volumes.lose_with_agent(tx, agent_id, ReasonCode.TEXT.of(message=reason))
     return live
+
+
+def recall_unaccepted(tx: Transaction, command: c.RecallUnaccepted) -> dict[str, object]:
+    """Queue the tasks again whose attempts a silent agent has not accepted. This does not count as a failure.
+
+    The attempts end as lost, so a late `Accepted` is refused, and the agent discards the attempt without starting it.
+    """
+    rows = tx.db.execute(UNACCEPTED, (command.agent_id, command.epoch)).fetchall()
+    result = Result(state=State.LOST, failure=FailureClass.LOST, reason=command.reason)
+    for (attempt_id,) in rows:
+        attempts.end(tx, attempt_id, result, is_returned=True)
+    return {"recalled": [attempt_id for (attempt_id,) in rows]}
 
 
 def pause_losses(tx: Transaction, command: c.PauseLosses) -> dict[str, object]:

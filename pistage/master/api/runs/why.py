@@ -24,6 +24,7 @@ from pistage.core.reason_sentences import cause_of, sentence_of
 from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.scheduler import Explanation
 from pistage.master.agents.dispatch import Dispatcher
+from pistage.master.agents.failure_detector import FailureDetector
 from pistage.master.agents.sessions import Sessions
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.handlers import ClientHandlers
@@ -50,6 +51,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
 
     dispatcher: Dispatcher
     sessions: Sessions
+    failure_detector: FailureDetector
 
     @Route("GET", "/api/v1/runs/{id}/why", Permission.VIEWER, By.LEADER_READ, query="task", answers={200: Why})
     @summary("""Explain the state of each task that has not succeeded or has `reuse`, or of ?task=; for waiting tasks,
@@ -67,6 +69,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             for row in rows:
                 tasks.append(self._explain_task(row, facts, background_steps_of.get(row["position"], [])))
                 await asyncio.sleep(0)  # each task checks every agent, so yield to other requests
+            await self._add_wait_ends(snapshot, tasks)
             await _replace_run_ids_with_titles(snapshot, tasks, head["project"])
             await add_failures(snapshot, head, tasks)
             warnings = await runs.warnings_of(snapshot, head)
@@ -104,6 +107,15 @@ class WhyHandlers(ClientHandlers, kw_only=False):
             "cancelled": facts.cancelled_tasks.get(row["name"]) or _cancelled_with_run(row, facts),
             "attempts": [_attempt_view(attempt, facts.retries.get(attempt["id"], {})) for attempt in attempts],
         }
+
+    async def _add_wait_ends(self, snapshot: Snapshot, tasks: list[ExplainedTask]) -> None:
+        """Add to each running task how long it waits for its agent, if the agent is disconnected."""
+        for task in tasks:
+            if running := task.get("running"):
+                end = await self.failure_detector.load_wait_end(
+                    snapshot, running["agent_id"], is_accepted=running["is_accepted"]
+                )
+                running["waits_until"] = None if end is None else rfc3339(end)
 
     def _running_view(self, attempt: Row, in_background: list[str]) -> Running:
         return {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from sqlite3 import Row
 
 from pistage.core.features import Feature
-from pistage.core.machine.cluster.agents import DUE_DRAINS
+from pistage.core.machine.cluster.agents import DUE_DRAINS, UNACCEPTED
 from pistage.core.machine.placement.colocation import IS_IDLE
 from pistage.core.machine.placement.one_task_agents import ONCE
 from pistage.errors import Code, PistageError
@@ -24,13 +24,32 @@ class AgentUp(Frozen, kw_only=False):
 
 async def agents_up(snapshot: Snapshot) -> list[AgentUp]:
     """Return all agents that have not been declared lost."""
-    rows = await snapshot.rows(_UP)
-    return [AgentUp(agent_id, epoch, name, lease_s or 0) for agent_id, epoch, name, lease_s in rows]
+    rows = await snapshot.rows(f"{_UP} ORDER BY id")
+    return [AgentUp(*row) for row in rows]
+
+
+async def agent_up(snapshot: Snapshot, agent_id: str) -> AgentUp | None:
+    """Return an agent, or None if it is unknown or has been declared lost."""
+    rows = await snapshot.rows(f"{_UP} AND id = ?", (agent_id,))
+    return AgentUp(*rows[0]) if rows else None
 
 
 _UP = """
-SELECT id, epoch, name, CASE WHEN json_valid(info) THEN json_extract(info, '$.lease_s') END
-FROM agent WHERE state = 'up' ORDER BY id
+SELECT id, epoch, name, COALESCE(CASE WHEN json_valid(info) THEN json_extract(info, '$.lease_s') END, 0)
+FROM agent WHERE state = 'up'
+"""
+
+
+async def has_recallable_attempts(snapshot: Snapshot, agent: AgentUp) -> bool:
+    """Return whether an agent has unaccepted attempts, and starts none before its acceptance is committed."""
+    if not await snapshot.rows(UNACCEPTED, (agent.agent_id, agent.epoch)):
+        return False
+    return bool(await snapshot.rows(_HAS_FEATURE, (agent.agent_id, Feature.RELEASE_0_8)))
+
+
+_HAS_FEATURE = """
+SELECT 1 FROM agent, json_each(IIF(json_valid(info), info, '{}'), '$.features') AS feature
+WHERE agent.id = ? AND feature.value = ?
 """
 
 

@@ -21,6 +21,7 @@ from pistage.core.model import State
 from pistage.errors import PistageError
 from tests.support.agent.fake_master import TOKEN, FakeMaster, fake_master, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent
+from tests.support.waiting import until
 
 
 async def test_the_first_message_describes_the_agent_and_its_capacity(
@@ -194,6 +195,25 @@ async def test_agent_reconnects_if_the_master_is_silent_for_a_lease(
     master.is_discarding = True
     await start_agent()
     await master.until(lambda: len(master.hellos) >= 2, timeout_s=60)
+
+
+@pytest.mark.real_clock("the agent runs steps as real processes")
+@pytest.mark.parametrize("is_kept", [True, False])
+async def test_no_step_begins_until_the_masters_have_committed_the_acceptance(
+    master: FakeMaster, start_agent: StartAgent, tmp_path: Path, is_kept: bool
+) -> None:
+    agent = await start_agent()
+    began = tmp_path / "began"
+    master.is_discarding = True
+    assign = await master.assign(task(script(f"touch {began}")))
+    await asyncio.sleep(0.5)
+    assert (agent.attempt_count, began.exists()) == (1, False)
+    if not is_kept:
+        master.refused.add(assign.attempt_id)
+    master.is_discarding = False
+    await master.hang_up()
+    await until(lambda: agent.attempt_count == 0)
+    assert began.exists() == is_kept
 
 
 @pytest.mark.real_clock("the agent runs steps as real processes")

@@ -11,7 +11,7 @@ import pytest
 from pistage.agent.session.reports import Reports
 from pistage.core import codec, limits
 from pistage.core.attempt_events import WrittenSummary
-from pistage.core.commands import Accepted, Finished
+from pistage.core.commands import Accepted, Finished, StepStarted
 from pistage.core.model import Result, State
 from pistage.wire import EventReport
 
@@ -86,14 +86,26 @@ async def test_events_of_an_abandoned_attempt_are_dropped() -> None:
     assert [one.attempt_id for one in report.events] == ["kept"]
 
 
-async def test_quickly_finished_attempt_needs_only_one_report(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_quickly_finished_step_needs_only_one_report(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.agent.session.reports._END_WAIT_S", 3_600.0)
     reports, finished = Reports(), Finished(at=2, attempt_id="a", fence=1, result=Result(state=State.SUCCEEDED))
+    started = StepStarted(at=1, attempt_id="a", fence=1, step="1")
     async with asyncio.TaskGroup() as group:
         pump = group.create_task(pumped(reports, 1))
-        for one in (event(1), finished):
+        for one in (started, finished):
             for _ in range(10):  # event loop iterations
                 asyncio.get_running_loop().call_soon((turn := asyncio.Event()).set)
                 await turn.wait()
             reports.add(one)
-    assert [report.events for report in pump.result()] == [(event(1), finished)]
+    assert [report.events for report in pump.result()] == [(started, finished)]
+
+
+async def test_acceptance_is_reported_without_waiting_for_more_events() -> None:
+    reports = Reports()
+    async with asyncio.TaskGroup() as group:
+        pump = group.create_task(pumped(reports, 1))
+        await asyncio.sleep(1)
+        added_at = asyncio.get_running_loop().time()
+        reports.add(event(1))
+    assert [report.events for report in pump.result()] == [(event(1),)]
+    assert asyncio.get_running_loop().time() - added_at < 0.01

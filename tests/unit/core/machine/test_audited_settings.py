@@ -28,7 +28,7 @@ OTHER_COMMANDS = """
     DecideApproval ExpireApprovals PinRun DropOutput ArchiveOutput ForgetArchive RemoveRuns AssignTasks RecordEvents
     StartBackfill CancelBackfill
     FireSchedules DeliverWebhook FireAfters MoveHeads BeginHeads NoteRepository FollowSchedules RecordStatus RecordTry
-    AdvanceDrains AdvanceWaits
+    AdvanceDrains AdvanceWaits RecallUnaccepted
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
     DecideDeployments RecordTraced ClearNoticeFailure RecordComment NoteProtection NoteTokenExpiry
     NoteWebhook NotePublicUrl

@@ -11,7 +11,7 @@ from tests.support.waiting import until
 
 
 async def test_master_without_quorum_serves_only_recovery_requests_of_administrators(tmp_path: Path) -> None:
-    async with three_masters(tmp_path) as masters:
+    async with three_masters(tmp_path, lease=300.0) as masters:
         leader = await masters.leader()
         leader.master = masters.up[leader.url]
         await leader.master.context.members.until_known()
@@ -20,7 +20,7 @@ async def test_master_without_quorum_serves_only_recovery_requests_of_administra
         for url in masters.urls:
             if url != leader.url:
                 await masters.stop(url)
-        await until(lambda: leader.master.context.replica.is_cut_off(leader.master.context.settings.lease))
+        await until(lambda: leader.master.context.replica.is_cut_off(20), 30)  # long before the lease ends
         status, refusal = await ada.call("GET", "/api/v1/runs?stale=1")
         assert (status, "cannot check permissions" in refusal["detail"]) == (503, True)
         assert (await root.call("GET", "/api/v1/runs?stale=1"))[0] == 503

@@ -65,6 +65,7 @@ class RetryDeadline:
         self._deadline = time.monotonic() + seconds
         self._backoff = BackoffDelay(_BACKOFF_FIRST_S, _BACKOFF_MAX_S)
         self._sleep = sleep
+        self.tried: set[str] = set()  # the masters that have had a try
 
     def is_over(self) -> bool:
         return time.monotonic() >= self._deadline
@@ -165,7 +166,7 @@ class Transport:
                     return (await answer.read()).decode("utf-8")
             except CONNECTION_ERRORS as error:  # the connection broke while the body was being read
                 self._rotate()
-                if patience.is_over():
+                if self._must_give_up(patience):
                     raise self._unreachable(error) from None
                 await patience.pause()
 
@@ -211,7 +212,8 @@ class Transport:
     async def _answered(self, request: Request, patience: RetryDeadline, silence_s: float) -> Response:
         """Try the masters in turn, and return the first successful response.
 
-        Raise the last failure once `patience` is over, or at once if its status is not in `_RETRIED`.
+        Raise the last failure once `patience` is over and every master has had a try, or at once if its status is not
+        in `_RETRIED`.
         """
         # Prefer the leader only if its URL is among this client's servers, since other URLs may be unreachable from
         # here. Do so only for the first try, since the leader may be down.
@@ -221,6 +223,10 @@ class Transport:
         while True:
             asked_s = 0.0
             tries = tries + 1
+            untried = [server for server in self._servers if server not in patience.tried]
+            if untried and patience.is_over():
+                self._prefer(untried[0])
+            patience.tried.add(self.server)
             try:
                 answer = await self._send(request, silence_s)
             except CONNECTION_ERRORS as error:
@@ -233,7 +239,7 @@ class Transport:
                 if answer.status not in _RETRIED:
                     raise failure
             _log_failure(failure)
-            if patience.is_over():
+            if self._must_give_up(patience):
                 raise failure
             # Try the leader next if the error names one that is not already first. Otherwise try the next master.
             if not self._prefer(failure.details.get("leader")):
@@ -241,6 +247,10 @@ class Transport:
             # One master's Retry-After does not apply to the others, so honour it only after all have been tried.
             has_tried_all = tries % len(self._servers) == 0
             await patience.pause(asked_s if has_tried_all else 0.0)
+
+    def _must_give_up(self, patience: RetryDeadline) -> bool:
+        """Return whether the time is over and every master has had a try. One that hangs can use up all the time."""
+        return patience.is_over() and patience.tried.issuperset(self._servers)
 
     async def _send(self, request: Request, silence_s: float) -> Response:
         """Send a request to the preferred master, following redirects."""

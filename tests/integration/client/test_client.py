@@ -204,6 +204,54 @@ async def test_foreign_error_response_is_reported_by_its_status(serve: Serve) ->
         assert caught.value.exit_code == 4
 
 
+async def hang(request: web.Request) -> web.Response:
+    await asyncio.Event().wait()
+    raise AssertionError("unreachable")
+
+
+async def hang_in_the_body(request: web.Request) -> web.Response:
+    await web.StreamResponse(headers={"Content-Length": "2"}).prepare(request)
+    return await hang(request)
+
+
+async def answer_empty(request: web.Request) -> web.Response:
+    return web.json_response({})
+
+
+@pytest.mark.parametrize("handler", [hang, hang_in_the_body])
+async def test_last_master_is_tried_although_two_that_hang_have_used_up_the_time(
+    serve: Serve, handler: Handler
+) -> None:
+    servers = [await serve({"GET /cluster": one}) for one in (handler, handler, answer_empty)]
+    async with Client(servers) as client:
+        assert await client.fetch_cluster() == {}
+
+
+async def test_every_master_is_tried_although_one_names_a_leader_that_hangs(serve: Serve) -> None:
+    hung = await serve({"GET /cluster": hang})
+
+    async def name_the_leader(request: web.Request) -> web.Response:
+        return problem(PistageError(Code.UNAVAILABLE, "ask the leader", details={"leader": hung}))
+
+    servers = [hung, await serve({"GET /cluster": name_the_leader}), await serve({"GET /cluster": answer_empty})]
+    async with Client(servers) as client:
+        assert await client.fetch_cluster() == {}
+
+
+async def test_client_gives_up_after_one_try_of_each_master_that_hangs(serve: Serve) -> None:
+    asked = []
+
+    async def note_and_hang(request: web.Request) -> web.Response:
+        asked.append(f"http://{request.host}")
+        return await hang(request)
+
+    servers = [await serve({"GET /cluster": note_and_hang}) for _ in range(3)]
+    async with Client(servers) as client:
+        with pytest.raises(PistageError, match="no master answers"):
+            await client.fetch_cluster()
+    assert asked == servers
+
+
 @on_each_network
 async def test_unreachable_master_fails_quickly_with_a_hint() -> None:
     async with Client([f"http://127.0.0.1:{unused_port()}"], first_patience_s=0.2) as client:

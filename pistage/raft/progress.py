@@ -110,10 +110,7 @@ class FollowerProgress:
         self.next = max(self.match + 1, index)
 
     def wait_for_snapshot(self, tick: int) -> None:
-        """Stop sending log entries to this follower while it fetches a snapshot.
-
-        The entries that it needs next were discarded by compaction.
-        """
+        """Stop sending log entries to this follower while it fetches a snapshot."""
         self.feed = FeedMode.SNAPSHOT
         self._forget_in_flight()
         self.offered_tick = tick

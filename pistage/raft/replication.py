@@ -83,8 +83,7 @@ def feed(node: NodeState, progress: FollowerProgress, peer: str, *, even_if_empt
     """
     settings = node.settings
     log = node.log
-    needs_compacted_entries = progress.next <= log.base.index
-    if needs_compacted_entries and progress.feed is not FeedMode.SNAPSHOT:
+    if progress.feed is not FeedMode.SNAPSHOT and snapshots.is_needed(node, progress, peer):
         snapshots.offer(node, progress, peer)
     room = settings.appends_in_flight_max, settings.in_flight_bytes_max
     while progress.has_room(*room) and progress.next <= log.last_index:
@@ -197,6 +196,10 @@ def on_append(node: NodeState, message: m.Append) -> None:
     The follower's log is truncated only where it conflicts with the message. A delayed message can end earlier than the
     log does, and must not remove the later entries (figure 2 of the Raft paper).
     """
+    is_new_member = node.log.last_index == 0 and not node.log.config.members
+    if is_new_member and message.prev_index == 0:  # a leader of 0.7.0 sends its whole log; see `snapshots.is_needed`
+        snapshots.fetch(node, message.src, max(1, message.commit))
+        return
     prev_index = message.prev_index
     prev_term = message.prev_term
     entries = message.entries

@@ -20,12 +20,20 @@ def compact(node: NodeState, index: int) -> None:
         node.write(base=node.log.compact(index))
 
 
-def offer(node: NodeState, progress: FollowerProgress, peer: str) -> None:
-    """Ask a follower to fetch a snapshot, because the log entries that it needs were already discarded by
-    compaction.
+def is_needed(node: NodeState, progress: FollowerProgress, peer: str) -> bool:
+    """Return whether a follower needs a snapshot: it lacks compacted entries, or it has joined with an empty log.
+
+    A new member must not replay the log from its start, even if all of it is there. An earlier release may have applied
+    those commands with other results, and the two states would then differ.
     """
+    is_new_member = progress.next == 1 and peer not in node.log.base.config.members
+    return is_new_member or progress.next <= node.log.base.index
+
+
+def offer(node: NodeState, progress: FollowerProgress, peer: str) -> None:
+    """Ask a follower to fetch a snapshot instead of the log entries that it lacks; see `is_needed`."""
     progress.wait_for_snapshot(node.now)
-    node.send(m.SnapOffer(src=node.id, dst=peer, term=node.term, index=node.log.base.index))
+    node.send(m.SnapOffer(src=node.id, dst=peer, term=node.term, index=max(1, node.log.base.index)))
 
 
 def offer_again(node: NodeState, progress: FollowerProgress, peer: str) -> None:
@@ -46,9 +54,15 @@ def on_offer(node: NodeState, message: m.SnapOffer) -> None:
     """
     if node.commit >= message.index:
         node.promise(m.AppendResp(src=node.id, dst=message.src, term=node.term, match_index=node.commit))
-    elif node.fetching is None:
-        node.fetching = message.src
-        node.emit(InstallSnap(source=message.src, index=message.index))
+    else:
+        fetch(node, message.src, message.index)
+
+
+def fetch(node: NodeState, source: str, index: int) -> None:
+    """Download a snapshot at `index` or later from the leader `source`, unless a download is in progress."""
+    if node.fetching is None:
+        node.fetching = source
+        node.emit(InstallSnap(source=source, index=index))
 
 
 def installed(node: NodeState, event: e.SnapInstalled) -> None:

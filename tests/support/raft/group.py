@@ -74,6 +74,14 @@ class Group:
         """Add an empty node that knows nothing about the group."""
         self.members[name] = Member(name, raft.Base(), self.settings)
 
+    def install_snapshot(self, name: str) -> None:
+        """Complete the download that a node has asked for, with the current state of its source."""
+        wanted = [action for action in self.members[name].others if isinstance(action, raft.InstallSnap)][-1]
+        source = self[wanted.source]
+        base = raft.Base(index=source.applied, term=source.log.term_at(source.applied), config=source.log.config)
+        self.step(name, raft.SnapInstalled(base=base, digest=source.digests.at(source.applied)))
+        self.deliver()
+
     def step(self, name: str, event: raft.Event) -> list[raft.Action]:
         member = self.members[name]
         actions = member.node.step(event)

@@ -6,7 +6,10 @@ They cover transferring leadership, and removing, rejoining and adding masters.
 from __future__ import annotations
 
 import json
+import signal
 from pathlib import Path
+
+import pytest
 
 from tests.support.e2e.masters import a_group
 from tests.support.e2e.processes import until
@@ -110,3 +113,26 @@ async def test_joining_with_the_url_of_a_live_master_does_not_replace_it(tmp_pat
         await until(lambda: "is alive" in masters.log_of(name))
         masters.kill(name)
         await ask.all_is_there()
+
+
+@pytest.mark.nightly("tests/integration/client/test_client.py")
+async def test_commands_work_and_a_master_is_replaced_while_the_leader_hangs(tmp_path: Path) -> None:
+    async with a_group(tmp_path) as (masters, ask):
+        hung = await ask.leader()
+        others = [name for name in masters.founders if name != hung]
+        await ask.submit(2, *others)
+        process = masters.running.pop(hung)
+        process.send_signal(signal.SIGSTOP)
+        try:
+            masters.environ["PISTAGE_SERVER"] = ",".join(masters.urls[name] for name in (hung, *others))
+            code, _, said = await masters.cli("cluster", "remove", masters.urls[hung])
+            assert code == 0, said
+            new = masters.add()
+            code, told = await masters.offline("join", new)
+            assert code == 0, told
+            masters.serve(new)
+            await ask.voting(3)
+        finally:
+            process.kill()
+            process.wait()
+        assert "installed a snapshot" in masters.log_of(new)

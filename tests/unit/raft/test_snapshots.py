@@ -162,3 +162,39 @@ def test_follower_behind_the_compacted_log_is_not_probed_repeatedly() -> None:
     group = behind()
     rejects = [message for message in group.sent if isinstance(message, m.AppendReject) and message.src == "c"]
     assert len(rejects) <= 1
+
+
+def with_new_member() -> Group:
+    """Return a group with an uncompacted log, which `d` has just joined."""
+    group = Group("a", "b", "c")
+    group.elect("a")
+    group.propose("a", "old")
+    group.deliver()
+    group.join("d")
+    group.conf("a", "add_learner", "d")
+    group.tick("a", times=4)
+    return group
+
+
+def test_new_member_is_sent_no_old_entry_although_the_log_is_complete() -> None:
+    group = with_new_member()
+    assert not [one for one in group.sent if isinstance(one, m.Append) and (one.dst, one.prev_index) == ("d", 0)]
+    group.install_snapshot("d")
+    assert (group.texts("d"), group["d"].applied) == ([], group["a"].applied)
+
+
+def test_new_member_fetches_from_the_next_leader_if_its_source_hangs() -> None:
+    group = with_new_member()
+    group.isolate("a")
+    group.elect("b")
+    group.tick("b", times=4)
+    assert [one.source for one in group.members["d"].others if isinstance(one, raft.InstallSnap)] == ["a", "b"]
+    group.install_snapshot("d")
+    assert (group.texts("d"), group["d"].applied) == ([], group["b"].applied)
+
+
+def test_new_member_fetches_a_snapshot_if_an_older_leader_sends_its_whole_log() -> None:
+    node = one("d", base=raft.Base())
+    actions = node.step(append("a", "d", 1, (0, 0), [1, 1, 1], commit=3))
+    assert raft.InstallSnap(source="a", index=3) in actions
+    assert (node.log.last_index, messages(actions)) == (0, [])

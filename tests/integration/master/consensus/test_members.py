@@ -6,10 +6,12 @@ directory, or has a different cluster key (the masters' shared key file).
 
 import asyncio
 import shutil
+import tarfile
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from aiohttp import web
@@ -25,6 +27,7 @@ from pistage.master.web.server import listening
 from pistage.wire.peers import PeerHello, pack_hello
 from tests.support.master.consensus.replicas import eventually
 from tests.support.master.fakes import a_master
+from tests.support.paths import RELEASED
 from tests.support.ports import free_ports
 
 
@@ -122,3 +125,19 @@ async def test_moved_masters_find_each_other_through_configured_peers(
         await eventually(lambda: are_registered_at(masters, before))
     async with masters_at(tmp_path, after) as masters:
         await eventually(lambda: are_registered_at(masters, after))
+
+
+async def test_second_master_joins_a_cluster_whose_log_began_in_an_earlier_release(tmp_path: Path) -> None:
+    """The log has a `CreateToken` of 0.3.0, which gives another result and so another digest if it is replayed."""
+    with tarfile.open(RELEASED / "data-a0cac2ee.tar.gz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    [state] = tmp_path.glob("*/state/*/state.db")
+    settings: dict[str, Any] = {"cluster_key_file": next(tmp_path.glob("*key"), None), "election_timeout": 0.5}
+    first_at, second_at = (f"127.0.0.1:{port}" for port in free_ports(2))
+    async with (
+        a_master(state.parents[2], listen=first_at, **settings) as first,
+        a_master(tmp_path / "second", listen=second_at, peers=(first.url,), rejoin=True, **settings) as second,
+    ):
+        old, new = (api.master.context.replica for api in (first, second))  # type: ignore[attr-defined]
+        await eventually(lambda: len(new.membership.voters) == 2 and new.node.digests.same_at > 0)
+        assert (old.node.log.base.index, new.node.log.base.index > 0) == (0, True)

@@ -83,15 +83,12 @@ class RestoreChoices(Frozen):
     `is_trial` marks a test restore. If `is_replacing` is set, the data of an existing master in the directory is moved
     aside.
 
-    `cancels_unfinished` cancels every unfinished run. Otherwise only those that cannot safely continue are cancelled.
-
     `skipped_numbers` is how many run numbers to skip, so that new runs do not reuse the numbers of runs that were
     created after the snapshot. If it is None, the amount is estimated.
     """
 
     is_trial: bool = False
     is_replacing: bool = False
-    cancels_unfinished: bool = False
     skipped_numbers: int | None = None
 
 
@@ -362,7 +359,7 @@ def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices
             skipped = _SKIPPED_MIN + (now - former.at) * _SKIPPED_PER_S // 1000
         mark = restores.RestoreMark(at=now, state_at=former.at, is_trial=choices.is_trial)
         restores.mark_restored(db, mark, skipped=skipped)
-        restores.cancel_unfinished(db, index, now, is_all=choices.cancels_unfinished)
+        restores.cancel_unfinished(db, index, now)
     path.with_name(f"{path.name}-sums").unlink(missing_ok=True)  # recreated when the state is opened
     with path.open("rb") as file:
         platforms.sync_file(file.fileno())

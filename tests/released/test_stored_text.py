@@ -18,6 +18,9 @@ NOT_STORED = (
     "rule.repositories rule.repository_ids",
     # The same for a repository
     "id owner forge_id spec.url",
+    # Reasons of an offline restore, which no two masters compute
+    ", and its volumes may be gone",
+    "it was deploying in the state that was restored",
     # Hints
     " holds a step that fails",
     "an admin changes that",

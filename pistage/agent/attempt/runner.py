@@ -154,15 +154,24 @@ class Runner:
             builders=builders,
             trees=trees,
         )
+        self._assemble(agent)
+
+    def _assemble(self, agent: AgentFacilities) -> None:
+        """Create the parts of the attempt, and name those that the stages use most."""
         self._parts = AttemptParts(
-            entry, agent, self._stops, report=self._report, on_masks_change=self._use_masks, fail=self._fail_at_once
+            self._entry,
+            agent,
+            self._stops,
+            report=self._report,
+            on_masks_change=self._use_masks,
+            fail=self._fail_at_once,
         )
         self._executor = self._parts.executor
         self._secrets = self._parts.secrets
         self._phases = self._parts.phases
         self._steps = self._parts.steps
         self.images = self._parts.images
-        self._deadlines = AttemptDeadlines(entry, self._steps.holds)
+        self._deadlines = AttemptDeadlines(self._entry, self._steps.holds)
 
     @property
     def attempt_id(self) -> str:

@@ -163,6 +163,8 @@ REMOTE_RUNS_SINCE: Final = 9
 FAILURE_RULES_SINCE: Final = 9
 #: From this version on, the default lease is five minutes, and a silent agent's unaccepted attempts move early.
 LONG_LEASE_SINCE: Final = 9
+#: From this version on, a run that a restore has cancelled starts no downstream runs.
+RESTORE_SKIPS_SINCE: Final = 9
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

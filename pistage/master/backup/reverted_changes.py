@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sqlite3
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -25,21 +26,17 @@ def describe_reverted_changes(db: sqlite3.Connection) -> Iterator[str]:
     effects = backup_queries.restore_effects(db, mark)
     yield f"everything that happened after {rfc3339(mark.state_at)} is undone:"
     yield "- later runs are lost, and a repeated request or webhook delivery starts its run again"
-    if effects.unfinished_runs:
-        yield (
-            "- these runs had not finished, and may repeat work that they did since:"
-            f" {_listed(effects.unfinished_runs)}"
-        )
     if effects.cancelled_runs:
-        yield f"- these runs had not finished, and are cancelled: {_listed(effects.cancelled_runs)}"
-    if effects.waiting_approvals:
+        yield "- these runs are cancelled, because they may have finished since; retry those that you still need:"
+        yield from (f"    {_retry_command(title, project)}" for title, project in effects.cancelled_runs)
+    if effects.skipped_downstream_runs:
         yield (
-            "- these tasks wait for an approval, even if they were approved or rejected since:"
-            f" {_listed(effects.waiting_approvals)}"
+            "- these downstream runs were due, and are skipped because they may have run already:"
+            f" {_listed(effects.skipped_downstream_runs)}"
         )
     yield "- later deployments are unknown, so the next one of each environment needs an admin's approval"
     if effects.due_count:
-        yield f"- notifications and downstream runs that were pending then are repeated: {effects.due_count}"
+        yield f"- notifications that were pending then are repeated: {effects.due_count}"
     if effects.skipping_schedule_count:
         yield (
             "- schedules skip their occurrences until now, because these may have run already:"
@@ -73,6 +70,10 @@ def describe_reverted_changes(db: sqlite3.Connection) -> Iterator[str]:
     number = meta.counted_from(db)  # a restore skips ahead, so that no number issued since the backup is reused
     if number:
         yield f"runs, and versions of actions and secrets, are numbered from {number + 1}"
+
+
+def _retry_command(title: str, project: str) -> str:
+    return f"pistage retry --failed --project {shlex.quote(project)} {shlex.quote(title)}"
 
 
 def _listed(names: Sequence[str]) -> str:

@@ -146,7 +146,7 @@ class Leader:
     def restore(self, backup: sqlite3.Connection) -> None:
         backup.backup(self.db)
         restores.avoid_repeats(self.db, self.at)
-        restores.cancel_unfinished(self.db, self.index + 1, self.at, is_all=False)
+        restores.cancel_unfinished(self.db, self.index + 1, self.at)
         self.index, self.twin = self.index + 1, CompactedTwin(self.db)
         self.in_flight.clear()
         self.elect(has_mirror=False)

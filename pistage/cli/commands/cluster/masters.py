@@ -396,8 +396,8 @@ def join(*, replace: bool, settings: MasterConfig) -> None:
     help="""Restore a backup as a cluster with one master.
 
     FILE is a backup, a directory of backups (the newest is used), or a snapshot. Pass the same configuration as to
-    `pistage serve --role master`, with an empty data directory. The command lists the changes that the restore reverts
-    and the data that cannot be read.
+    `pistage serve --role master`, with an empty data directory. The command cancels the runs that were unfinished. It
+    lists them, the changes that the restore reverts, and the data that cannot be read.
 
     The cluster keeps its ID, so agents reconnect. The former masters do not: add masters with `pistage cluster join`.
     If the original cluster is still running, the command performs a test restore.
@@ -408,7 +408,6 @@ def join(*, replace: bool, settings: MasterConfig) -> None:
     "--trial", is_flag=True, help="Test restore: the master starts no runs, sends no notifications and deletes nothing."
 )
 @click.option("--replace", is_flag=True, help="Move existing data in the data directory aside.")
-@click.option("--cancel-unfinished", is_flag=True, help="Cancel runs that were unfinished at the time of the backup.")
 @click.option(
     "--skip-numbers",
     type=click.IntRange(0, 10**9),
@@ -424,14 +423,11 @@ def restore(
     settings: MasterConfig,
     trial: bool = False,
     replace: bool = False,
-    cancel_unfinished: bool = False,
     skip_numbers: int | None = None,
 ) -> None:
     if trial and replace:
         raise click.UsageError("--trial cannot be used with --replace: give the test restore its own --data-dir")
-    choices = RestoreChoices(
-        is_trial=trial, is_replacing=replace, cancels_unfinished=cancel_unfinished, skipped_numbers=skip_numbers
-    )
+    choices = RestoreChoices(is_trial=trial, is_replacing=replace, skipped_numbers=skip_numbers)
     restore_backup(file, settings, choices, authorities=_authorities(settings), is_key_lost=without_key)
 
 

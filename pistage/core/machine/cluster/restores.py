@@ -15,8 +15,9 @@ from pistage.core.machine import deployments, meta
 from pistage.core.machine.commit_statuses import IS_AT_HEAD, UNPOSTED
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.placement import one_task_agents
-from pistage.core.machine.runs import attempts, cancellation, logs, matrix, stored_bytes
-from pistage.core.machine.schedule_history import backfill_rows
+from pistage.core.machine.runs import attempts, cancellation, due_afters, logs, matrix, stored_bytes
+from pistage.core.machine.schedule_history import backfill_rows, schedule_followers
+from pistage.core.machine.triggers import afters
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.retention import Drop
@@ -30,16 +31,8 @@ SELECT COALESCE(MAX(number), 0) FROM (
   UNION ALL SELECT MAX(version) FROM secret UNION ALL SELECT MAX(epoch) FROM agent
   UNION ALL SELECT CAST(value AS INTEGER) FROM meta WHERE key IN ('epochs_gone', '{meta.COUNTED_FROM}'))
 """
-#: Selects all unfinished runs if the parameter is true. Otherwise it selects only those that rely on existing volumes:
-#: one task with volumes (`done`) has succeeded, and another (`task`) has not finished. Both are in the same gang, which
-#: is a group of tasks that share one agent.
-_UNFINISHED: Final = """
-SELECT id FROM run WHERE finished_at IS NULL AND (? OR EXISTS (
-  SELECT 1 FROM task AS done JOIN task ON task.run_id = done.run_id AND task.gang = done.gang
-  WHERE done.run_id = run.id AND done.has_volumes AND done.state = 'succeeded' AND done.attempt_id IS NOT NULL
-  AND task.has_volumes AND task.finished_at IS NULL))
-ORDER BY id DESC
-"""
+_UNFINISHED: Final = "SELECT id FROM run WHERE finished_at IS NULL ORDER BY id DESC"
+_DUE_AFTERS: Final = "SELECT after_id, run_id FROM after_due WHERE outcome = '' ORDER BY after_id, run_id"
 _RUNNING: Final = f"""
 SELECT task.attempt_id, {matrix.SPEC} FROM task JOIN attempt ON attempt.id = task.attempt_id
 WHERE task.state = 'running' AND attempt.state IN ('queued', 'running') ORDER BY task.attempt_id
@@ -106,34 +99,27 @@ def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
         backfill_rows.stop(Transaction(db, no_log_index, at), schedule_id, reason)
 
 
-def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bool) -> None:
-    """Cancel the unfinished runs that cannot safely continue after a restore from backup.
+def cancel_unfinished(db: sqlite3.Connection, index: int, at: int) -> None:
+    """Cancel all unfinished runs after a restore, and skip the downstream runs that were due: both may have run since.
 
     No cleanup steps run. The changes are attributed to the Raft log entry `index`.
 
-    With `is_all`, every unfinished run is cancelled. Otherwise a run is cancelled if it depends on volumes that a
-    finished task wrote. The run may have finished since the backup, and the agent would then replace the removed
-    volumes with empty ones.
-
-    Runs that were deploying are always cancelled, because a later deployment may have replaced theirs.
-
-    Running attempts that produce artifacts are always marked as lost. Agents do not resend the artifacts that they
-    stored since the backup, so these attempts would succeed with artifacts missing.
+    A running attempt ends when its agent reports, so that a retry cannot overlap it. One that produces artifacts is
+    marked as lost at once: agents do not resend the artifacts that they stored since the backup, so it could succeed
+    with artifacts missing.
     """
     tx = Transaction(db, index, at)
-    # Record that it is unknown what each environment runs.
-    deploying_runs = deployments.mark_history_unknown(tx)
-    for run_id in deploying_runs:
-        reason = "it was deploying in the state that was restored"
+    deployments.mark_history_unknown(tx)
+    reason = "it had not ended in the state that was restored"
+    for (run_id,) in db.execute(_UNFINISHED).fetchall():
         cancellation.cancel(tx, CancelRun(at=at, run_id=run_id, owner="restore", reason=reason, is_final=True))
     reason = "the masters went back to an older state, which lacks the artifacts that it may have stored since"
     for attempt_id, spec in db.execute(_RUNNING).fetchall():
         task: Task | None = codec.from_json_or_none(Task, spec)
         if task is not None and task.artifacts:
             attempts.end(tx, attempt_id, Result(state=State.LOST, failure=FailureClass.LOST, reason=reason))
-    for (run_id,) in db.execute(_UNFINISHED, (is_all,)).fetchall():
-        reason = "it had not ended in the state that was restored" + ("" if is_all else ", and its volumes may be gone")
-        cancellation.cancel(tx, CancelRun(at=at, run_id=run_id, owner="restore", reason=reason, is_final=True))
+    for after_id, run_id in db.execute(_DUE_AFTERS).fetchall():
+        afters.cancel_due(tx, schedule_followers.due_key(after_id, run_id), due_afters.RESTORED)
     tx.write_events()
 
 

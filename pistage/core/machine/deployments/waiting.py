@@ -142,19 +142,16 @@ _AFTER_RESTORE: Final = (
 )
 
 
-def mark_history_unknown(tx: Transaction) -> list[str]:
+def mark_history_unknown(tx: Transaction) -> None:
     """Record after a restore that it is unknown what each environment runs, since deployments may have followed the
     backup.
 
-    The leader must then decide again whether each waiting deployment may proceed. Return the ids of the runs that hold
-    an environment's lock.
+    The leader must then decide again whether each waiting deployment may proceed.
     """
     # No deployment from RESTORED_AT on can be missing from the history. One from this very millisecond can, so add 1.
     meta.put(tx.db, {meta.WAS_RESTORED: "1", meta.RESTORED_AT: str(tx.at + 1)})
     for statement in _AFTER_RESTORE:
         tx.db.execute(statement)
-    rows = tx.db.execute("SELECT DISTINCT run_id FROM deployment WHERE state = 'running' ORDER BY run_id")
-    return [run_id for (run_id,) in rows]
 
 
 def _all_masters_have_scopes(tx: Transaction) -> bool:

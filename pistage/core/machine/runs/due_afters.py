@@ -5,6 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from pistage.core import codec, limits
+from pistage.core.commands import versions
+from pistage.core.machine import meta
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import IS_PARTIAL, IS_REMOTE, SHORT_NAME, matches_pipeline_rule
 from pistage.core.model import State, Trigger
@@ -21,6 +24,13 @@ WHERE run.id = ? AND NOT {IS_PARTIAL} AND NOT {IS_REMOTE} ORDER BY after_rule.id
 """
 #: The reason that is recorded if a trigger's or run's stored data is corrupt.
 UNREADABLE: Final = "what the state says of it cannot be read"
+#: The reason why a restore skips a downstream run.
+RESTORED: Final = "the cluster was restored to an older state, so it may have run already"
+# Selects a row if the run ?1 is cancelled, and was created before the last restore. ?2 is `meta.RESTORED_AT`.
+_CANCELLED_BY_RESTORE = """
+SELECT 1 FROM run JOIN meta ON meta.key = ?2
+WHERE run.id = ?1 AND run.cancel_reason IS NOT NULL AND run.created_at < CAST(meta.value AS INTEGER)
+"""
 _NOTE = "INSERT INTO after_due (after_id, run_id, at, depth, outcome, made_run_id, reason) VALUES (?, ?, ?, ?, ?, ?, ?)"
 
 
@@ -29,8 +39,8 @@ def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
 
     Call this once, when the run finishes. Return the id of each matching trigger, and whether it will start a run.
 
-    A trigger starts none, and is recorded as skipped, if the chain of runs would become too long. A trigger that cannot
-    be read is recorded as failed, and does not prevent the run from finishing.
+    A trigger starts none, and is recorded as skipped, if the chain of runs would become too long, or if a restore has
+    cancelled the run. A trigger that cannot be read is recorded as failed, and does not prevent the run from finishing.
     """
     noted: dict[str, bool] = {}  # a rule may list both the full and the short name of the run
     for after_id, spec, name, state, started_by in tx.db.execute(_FOLLOWING, (run_id,)).fetchall():
@@ -44,13 +54,20 @@ def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
             reason = UNREADABLE
         elif _is_triggered(tx, rule, run_id, name, state):
             depth = trigger.depth + 1  # the length of the chain of runs, including the downstream run
-            outcome, reason = _outcome_at(depth)
+            outcome, reason = ("skipped", RESTORED) if _is_cancelled_by_restore(tx, run_id) else _outcome_at(depth)
         else:
             continue
         tx.db.execute(_NOTE, (after_id, run_id, tx.at, depth, outcome, None, reason))
         noted[after_id] = outcome == _DUE
         tx.has_due_afters = True
     return list(noted.items())
+
+
+def _is_cancelled_by_restore(tx: Transaction, run_id: str) -> bool:
+    """Return whether a restore has cancelled a run. It ends later if it was running, and then usually as lost."""
+    if command_version(tx.db) < versions.RESTORE_SKIPS_SINCE:
+        return False
+    return tx.db.execute(_CANCELLED_BY_RESTORE, (run_id, meta.RESTORED_AT)).fetchone() is not None
 
 
 def _outcome_at(depth: int) -> tuple[str, str]:

@@ -13,6 +13,7 @@ from typing import Final
 from pistage.core.machine.cluster.invitations import IS_OPEN
 from pistage.core.machine.cluster.restores import RestoreMark
 from pistage.core.machine.history import details
+from pistage.core.machine.runs.due_afters import RESTORED
 from pistage.master.state.directories import read_only_uri
 from pistage.value import Frozen
 
@@ -153,13 +154,12 @@ class RestoreEffects(Frozen):
     Runs and agents are listed by display name.
     """
 
-    unfinished_runs: list[str]
-    cancelled_runs: list[str]
-    waiting_approvals: list[str]
+    cancelled_runs: list[tuple[str, str]]  # the title and the project of each
+    skipped_downstream_runs: list[str]
     admitted_agents: list[str]
     users: list[str]
     public_projects: list[str]
-    due_count: int  # pending notifications and downstream runs
+    due_count: int  # pending notifications
     skipping_schedule_count: int  # schedules that skip their occurrences since the backup, which may have run already
     open_invitation_count: int  # join tokens that can still be used
     unseen_repositories: list[str]  # repositories whose refs must be read again
@@ -168,17 +168,16 @@ class RestoreEffects(Frozen):
 def restore_effects(db: sqlite3.Connection, mark: RestoreMark) -> RestoreEffects:
     """List what an administrator should review after restoring a backup, which may be out of date.
 
-    Examples are unfinished runs, pending approvals, users, and agents that are allowed to connect. `mark` holds the
+    Examples are cancelled runs, users, and agents that are allowed to connect. `mark` holds the
     time of the restore and the time that the restored data dates from.
     """
     return RestoreEffects(
-        unfinished_runs=_column(db, _UNFINISHED),
-        cancelled_runs=[name for (name,) in db.execute(_CANCELLED, {"at": mark.at})],
-        waiting_approvals=_column(db, _WAITING),
+        cancelled_runs=[(title, project) for title, project in db.execute(_CANCELLED, {"at": mark.at})],
+        skipped_downstream_runs=_column(db, _SKIPPED_DOWNSTREAM, mark.at, RESTORED),
         admitted_agents=_column(db, _ADMITTED),
         users=_column(db, "SELECT name FROM user ORDER BY name"),
         public_projects=_column(db, "SELECT name FROM project WHERE is_public ORDER BY name"),
-        due_count=_count(db, "delivery WHERE state = 'waiting'") + _count(db, "after_due WHERE outcome = ''"),
+        due_count=_count(db, "delivery WHERE state = 'waiting'"),
         skipping_schedule_count=_count(db, "schedule WHERE is_enabled AND decided_until > ?", mark.state_at),
         open_invitation_count=_count(db, f"agent_invitation WHERE {IS_OPEN}", mark.at),
         unseen_repositories=_column(db, _UNSEEN),
@@ -197,20 +196,18 @@ def _count(db: sqlite3.Connection, rows: str, *parameters: object) -> int:
 _UNSEEN: Final = f"""
 SELECT name || {_IN_PROJECT.format("repository")} FROM repository WHERE is_restored ORDER BY project, name
 """
-_UNFINISHED: Final = f"""
-SELECT name || '#' || number || {_RUN_PROJECT} FROM run WHERE finished_at IS NULL AND cancel_reason IS NULL ORDER BY id
-"""
 #: The runs that the restore at the time :at has cancelled. They have a `run_cancelling` event at exactly that time, and
 #: cannot have finished before it.
-_CANCELLED: Final = f"""
-SELECT run.name || '#' || run.number || {_RUN_PROJECT} FROM run CROSS JOIN event ON event.run_id = run.id
+_CANCELLED: Final = """
+SELECT run.name || '#' || run.number, run.project FROM run CROSS JOIN event ON event.run_id = run.id
 WHERE (run.finished_at IS NULL OR run.finished_at >= :at) AND event.kind = 'run_cancelling' AND event.at = :at
 ORDER BY run.id
 """
-_WAITING: Final = f"""
-SELECT run.name || '#' || run.number || '/' || approval.task || {_RUN_PROJECT}
-FROM approval JOIN run ON run.id = approval.run_id
-WHERE approval.state = 'waiting' ORDER BY run.id, approval.position
+#: The downstream runs that were skipped at a time and for a reason, after runs that had ended before that time.
+_SKIPPED_DOWNSTREAM: Final = f"""
+SELECT after_rule.definition || ' after ' || run.name || '#' || run.number || {_RUN_PROJECT}
+FROM after_due JOIN after_rule ON after_rule.id = after_due.after_id JOIN run ON run.id = after_due.run_id
+WHERE after_due.at = ?1 AND after_due.reason = ?2 AND run.finished_at < ?1 ORDER BY run.id, after_rule.id
 """
 #: The agents with a valid credential, by name, or by id if the agent is not registered.
 _ADMITTED: Final = """

@@ -6,6 +6,8 @@ data of one surviving master.
 """
 
 import asyncio
+import os
+import shlex
 import shutil
 import subprocess
 from pathlib import Path
@@ -19,6 +21,7 @@ from pistage.core.features import Feature
 from pistage.errors import PistageError
 from pistage.master import recovery
 from pistage.wire.invitations import JOIN_PATH, parse_join_token
+from tests.support import program
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.audit import rows_of
 from tests.support.master.backup.clusters import (
@@ -187,7 +190,7 @@ async def test_restore_lists_reverted_changes_and_unreadable_data(
         "cannot read the logs of Hello#1",
         "cannot read the artifact Hello#1 main/out",
     ]
-    assert "may repeat work that they did since: Hello#2\n" in said
+    assert "    pistage retry --failed --project default 'Hello#2'\n" in said
     assert f"revoke any that you revoked since: {joins['agent_id']}\n" in said
     assert "schedules skip their occurrences until now" in said
     assert "pistage cluster confirm" in said
@@ -195,9 +198,9 @@ async def test_restore_lists_reverted_changes_and_unreadable_data(
     assert f"--role master --data-dir {tmp_path / 'trial'}" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("flags", "decided"), [((), 200), (("--trial",), 409), (("--cancel-unfinished",), 409)])
-async def test_restore_undoes_token_revocations_and_rejections_made_after_the_backup(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...], decided: int
+@pytest.mark.parametrize("flags", [(), ("--trial",)])
+async def test_restore_undoes_a_token_revocation_but_revives_no_rejected_task(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...]
 ) -> None:
     async with a_master(tmp_path / "old") as api:
         bob = await a_user(api, "bob", default="runner")
@@ -207,13 +210,12 @@ async def test_restore_undoes_token_revocations_and_rejections_made_after_the_ba
         assert (await decide(bob, run_id, reject=True))[0] == 200
         assert (await api.call("DELETE", f"/api/v1/tokens/{bob.token_id}"))[0] == 204
     assert await restored_by_verb(tmp_path / "new", tmp_path / "backups", *flags) == 0
-    waits = "--cancel-unfinished" not in flags
-    assert ("approved or rejected since: Hello#1/main\n" in capsys.readouterr().err) is waits
+    assert "pistage retry --failed --project default 'Hello#1'\n" in capsys.readouterr().err
     async with a_master(tmp_path / "new") as api:
         bob = UserApi(api, bob.token_id, bob.token)
-        assert len((await bob.call("GET", "/api/v1/approvals"))[1]["items"]) == int(waits)
+        assert (await bob.call("GET", "/api/v1/approvals"))[1]["items"] == []
         assert await rows_of(api, action="runs.approve") == []
-        assert (await decide(bob, run_id))[0] == decided
+        assert (await decide(bob, run_id))[0] == 409
 
 
 async def test_restore_becomes_a_test_restore_if_the_original_cluster_is_running(
@@ -230,16 +232,28 @@ async def test_restore_becomes_a_test_restore_if_the_original_cluster_is_running
         assert (await api.call("GET", "/api/v1/cluster"))[1]["restore"]["is_trial"]
 
 
-async def test_unfinished_runs_are_cancelled_on_request(tmp_path: Path) -> None:
+@pytest.mark.real_clock("the command runs in another process")
+async def test_unfinished_runs_are_cancelled_and_the_listed_commands_retry_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     async with a_master(tmp_path / "old") as api:
         async with an_agent(api) as (agent, _):
             running = await api.submit()
             await agent.accept(await agent.receive(wire.Assign))
         waiting = await api.submit("name: Waits\nrun: 'true'\nagent: {disk: none}\n")
         await back_up(api, tmp_path / "backups")
-    restore(tmp_path / "new", tmp_path / "backups", cancels_unfinished=True)
+    assert await restored_by_verb(tmp_path / "new", tmp_path / "backups") == 0
+    commands = [shlex.split(line) for line in capsys.readouterr().err.splitlines() if "pistage retry" in line]
+    monkeypatch.setenv("PISTAGE_TOKEN", TOKEN)
     async with a_master(tmp_path / "new") as api, an_agent(api, agent.id):
         ended = [await api.ended(run["id"]) for run in (running, waiting)]
+        for _, *words in commands:
+            code, _, said = await program.call(
+                [*words, "--detach", "--server", api.url], os.environ, directory=tmp_path
+            )
+            assert code == 0, said
+        _, listed = await api.call("GET", "/api/v1/runs")
+    assert {run["retry_of"] for run in listed["items"]} == {None, running["id"], waiting["id"]}
     assert [(run["state"], len(run["tasks"][0]["attempts"])) for run in ended] == [("lost", 1), ("cancelled", 0)]
 
 
@@ -254,7 +268,7 @@ async def test_restore_marks_running_attempts_with_artifacts_as_lost(tmp_path: P
     async with a_master(tmp_path / "new") as api:
         _, run = await api.call("GET", f"/api/v1/runs/{run['id']}")
     found = {task["name"]: (task["state"], task["attempts"][0]["state"]) for task in run["tasks"]}
-    assert found == {"keeps": ("queued", "lost"), "plain": ("running", "running")}
+    assert found == {"keeps": ("lost", "lost"), "plain": ("running", "running")}
 
 
 async def test_recovery_marks_running_attempts_with_artifacts_as_lost(tmp_path: Path) -> None:
@@ -267,22 +281,25 @@ async def test_recovery_marks_running_attempts_with_artifacts_as_lost(tmp_path: 
     async with a_master(tmp_path) as api:
         _, run = await api.call("GET", f"/api/v1/runs/{run['id']}")
     found = {task["name"]: (task["state"], task["attempts"][0]["state"]) for task in run["tasks"]}
-    assert found == {"keeps": ("queued", "lost"), "plain": ("running", "running")}
+    assert found == {"keeps": ("lost", "lost"), "plain": ("running", "running")}
 
 
-async def test_restore_cancels_runs_whose_volumes_may_be_gone(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    tasks = "{make: {run: make}, ship: {needs: [make], run: ship}}"
-    async with a_master(tmp_path / "old") as api, an_agent(api, features=tuple(Feature)) as (agent, _):
-        run = await api.submit(f"name: Shares\nimage: busybox\nvolumes: ['work:/work']\nuses: {tasks}\n")
-        await agent.accept(assign := await agent.receive(wire.Assign))
-        await agent.finish(assign)
+async def test_runs_that_a_restore_cancels_start_no_downstream_runs(tmp_path: Path) -> None:
+    downstream = "name: Report\nimage: busybox\nafter: {pipeline: Hello, state: ended}\nrun: report\n"
+    async with a_master(tmp_path / "old") as api, an_agent(api) as (agent, _):
+        assert (await api.call("POST", "/api/v1/runs", data=downstream.encode()))[0] < 300
+        running = await api.submit()
+        await agent.accept(await agent.receive(wire.Assign))
+        await api.submit(HELLO_YAML + "agent: {disk: none}\n")
         await back_up(api, tmp_path / "backups")
-    assert await restored_by_verb(tmp_path / "new", tmp_path / "backups") == 0
-    assert "had not finished, and are cancelled: Shares#1\n" in capsys.readouterr().err
-    async with a_master(tmp_path / "new") as api, an_agent(api, agent.id):
-        assert (await api.ended(run["id"]))["state"] in {"cancelled", "lost"}  # lost if `ship` was assigned already
+    restore(tmp_path / "new", tmp_path / "backups")
+    async with a_master(tmp_path / "new") as api, an_agent(api, agent.id) as (returned, _):
+        assert (await api.ended(running["id"]))["state"] == "lost"
+        _, rule = await api.call("GET", "/api/v1/afters/Report")
+        assert [one["outcome"] for one in rule["latest"]] == ["skipped", "skipped"]
+        later = await api.submit(HELLO_YAML + "agent: {disk: none}\n")
+        await api.call("POST", f"/api/v1/runs/{later['id']}/cancel")
+        assert (await returned.receive(wire.Assign)).run_name == "Report"
 
 
 @pytest.mark.parametrize("stored", sorted(RELEASED.glob("data-*.tar.gz")), ids=lambda path: path.name)

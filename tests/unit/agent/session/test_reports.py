@@ -104,7 +104,8 @@ async def test_acceptance_is_reported_without_waiting_for_more_events() -> None:
     reports = Reports()
     async with asyncio.TaskGroup() as group:
         pump = group.create_task(pumped(reports, 1))
-        await asyncio.sleep(1)
+        asyncio.get_running_loop().call_later(1, (is_idle := asyncio.Event()).set)
+        await is_idle.wait()
         added_at = asyncio.get_running_loop().time()
         reports.add(event(1))
     assert [report.events for report in pump.result()] == [(event(1),)]

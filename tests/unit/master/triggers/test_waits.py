@@ -11,7 +11,6 @@ from pistage.core.access import Role
 from pistage.core.changes import QueueSettings
 from pistage.core.cron import Schedule, days
 from pistage.core.definition.planner.planning import build_plan
-from pistage.core.machine.cluster import restores
 from pistage.core.model import Result
 from pistage.core.retention import Drop
 from pistage.core.trigger_settings import After, AfterRule
@@ -206,13 +205,12 @@ async def test_a_waiting_run_lends_its_queue_slot_and_needs_it_back() -> None:
     assert leader.assign("w", "t2").error is None
 
 
-async def test_probes_leave_a_bounded_history_and_keep_their_deadline_through_a_restore() -> None:
+async def test_probes_leave_a_bounded_history_and_keep_their_deadline() -> None:
     leader, events = Leader(), []
     await leader.begin(PROBE)
     for _ in range(60):
         leader.run_to("w", NOT_YET)
         events.append(len(leader.kinds()))
-        restores.cancel_unfinished(leader.db, leader.index, leader.now, is_all=False)
         assert (await leader.after(59_999))[0] == "pending"
         await leader.after(1)
     assert leader.run() == ("failed", "task 'w': timed out waiting for its probe to succeed, after attempt 60")

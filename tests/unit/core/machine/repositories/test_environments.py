@@ -209,7 +209,7 @@ async def test_rollback_that_never_ran_does_not_hide_earlier_deployments(shop: D
 
 
 async def test_restore_approval_is_asked_again_if_the_deployment_never_ran(shop: DeployingCluster) -> None:
-    restores.cancel_unfinished(shop.db, shop.index, shop.now, is_all=False)
+    restores.cancel_unfinished(shop.db, shop.index, shop.now)
     await start(shop, "r1")
     await decide(shop, "r1")
     await start(shop, "r2")
@@ -226,13 +226,13 @@ async def test_first_deployment_after_a_restore_needs_an_admin_approval(
         await shop.propose(c.AddUser(name=name, user_kind=UserKind.LOCAL, owner="cluster"))
         await shop.propose(c.PutMember(project="default", user=name, role=role, owner="cluster"))
     await start(shop, "r1")
-    await start(shop, "r2", ship(approval=Approval(by=("bob",))))
-    await decide(shop, "r2", "bob")
     shop.index += 1
-    restores.cancel_unfinished(shop.db, shop.index, shop.now, is_all=False)
+    restores.cancel_unfinished(shop.db, shop.index, shop.now)
+    assert shop.run()[0] == "cancelled"
+    await start(shop, "r2", ship(approval=Approval(by=("bob",))))
     await start(shop, "r3", ship(to="new"))
     messages = [text for (text,) in shop.db.execute("SELECT message FROM approval ORDER BY run_id")]
-    assert (shop.run()[0], "restored" in messages[0], "#1." in messages[0]) == ("cancelled", True, True)
+    assert ("restored" in messages[0], "#1." in messages[0]) == (True, True)
     assert "The backup has no deployment there" in messages[1]
     with pytest.raises(PistageError) as refusal:
         await decide(shop, "r2", "bob")

@@ -128,17 +128,19 @@ async def test_confirmation_is_not_the_approval(shop: DeployingCluster) -> None:
     assert shop.states()["ship"] == "queued"
 
 
-async def test_restore_drops_an_approval_that_was_not_used_yet(shop: DeployingCluster) -> None:
+async def test_retry_after_a_restore_does_not_get_the_approval_that_was_not_used_yet(shop: DeployingCluster) -> None:
     await start(shop, "holder")
     await require(shop, "ada")
     await start(shop)
     assert await approves(shop, "ada")
     shop.index += 1
-    restores.cancel_unfinished(shop.db, shop.index, shop.now, is_all=False)
+    restores.cancel_unfinished(shop.db, shop.index, shop.now)
+    assert shop.states()["ship"] == "cancelled"
+    await shop.propose(c.RetryRun(run_id="r2", retry_of="r1", owner="o"))
     await shop.lead()
-    assert await approves(shop, "bob"), "any admin confirms"
-    assert [await approves(shop, user) for user in ("bob", "ada")] == [False, True]
-    assert shop.states()["ship"] == "queued"
+    assert await approves(shop, "bob", "r2"), "any admin confirms"
+    assert [await approves(shop, user, "r2") for user in ("bob", "ada")] == [False, True]
+    assert shop.states("r2")["ship"] == "queued"
 
 
 async def test_an_approver_can_roll_back_alone_to_an_approved_release(shop: DeployingCluster) -> None:

@@ -122,6 +122,7 @@ class Attempt:
             gpus=GpuPool([]),
             publish=self.events.append,
         )
+        self.runner.confirm()  # as if the masters had committed the acceptance
         return self.runner
 
     async def run(self) -> Result:

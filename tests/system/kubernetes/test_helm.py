@@ -111,6 +111,12 @@ def pods_in(made: dict[str, Any]) -> dict[str, Any]:
     return {name.rpartition("-")[2]: spec["template"]["spec"] for name, spec in specs.items() if "template" in spec}
 
 
+def with_former_lease(values: dict[str, Any]) -> dict[str, Any]:
+    """Add the lease that the charts up to 0.7.0 set, and that `helm upgrade --reuse-values` keeps."""
+    master = values.get("master", {})
+    return values | {"master": master | {"settings": master.get("settings", {}) | {"lease": "60s"}}}
+
+
 @pytest.mark.parametrize("values", [{"existingSecret": "own"}, EXTRAS])
 async def test_upgrade_with_values_of_an_old_chart_omits_only_the_health_probes(
     kubernetes: Cluster, tmp_path: Path, values: dict[str, Any]
@@ -118,7 +124,7 @@ async def test_upgrade_with_values_of_an_old_chart_omits_only_the_health_probes(
     reused = shutil.copytree(CHART, tmp_path / "chart")
     shutil.copy(ROOT / "tests/released/chart-values-a0cac2ee.yaml", reused / "values.yaml")
     made = await rendered(kubernetes, reused, **values)
-    assert made == await rendered(kubernetes, agent={"healthPort": 0}, **values)
+    assert made == await rendered(kubernetes, agent={"healthPort": 0}, **with_former_lease(values))
     assert "health" not in json.dumps(made)
 
 
@@ -129,7 +135,7 @@ async def test_values_of_recent_releases_render_the_same_objects(
 ) -> None:
     reused = shutil.copytree(CHART, tmp_path / "chart")
     shutil.copy(ROOT / f"tests/released/chart-values-{commit}.yaml", reused / "values.yaml")
-    assert await rendered(kubernetes, reused, **values) == await rendered(kubernetes, **values)
+    assert await rendered(kubernetes, reused, **values) == await rendered(kubernetes, **with_former_lease(values))
 
 
 async def test_every_pod_can_use_ids_assigned_by_the_namespace(kubernetes: Cluster) -> None:

@@ -235,7 +235,7 @@ class RetryPreview(TypedDict):
     # Tasks that succeeded, but must run again because their volumes, networks, artifacts, deployments or waits are
     # outdated.
     also_repeated: list[str]
-    warnings: list[Finding]  # given if the same scheduled time has a newer run, or if an action has a newer version
+    warnings: list[Finding]  # given if an action has a newer version
 
 
 class RunHead(RunCaption, total=False):

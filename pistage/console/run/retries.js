@@ -1,5 +1,5 @@
 // @ts-check
-// Asks before a retry that repeats further tasks, or that uses an older plan than a newer run or action has.
+// Asks before a retry that repeats further tasks, or that uses old versions of actions.
 
 import { get } from '../api.js'
 import { confirm } from '../dialog.js'
@@ -45,7 +45,15 @@ export async function confirmRetries(ids, known, each) {
 }
 
 /** @param {Run} run @param {{from?: string} | undefined} body @returns {Promise<Preview>} */
-const previewOf = (run, body) => get(`/runs/${run.id}/retry`, body ? { from: body.from } : { all: 1 })
+async function previewOf(run, body) {
+  try {
+    return await get(`/runs/${run.id}/retry`, body ? { from: body.from } : { all: 1 })
+  } catch (error) {
+    // The retry itself reports a refusal, so one refused run does not hold back the other selected runs.
+    if (/** @type {{code?: string}} */ (error).code === 'conflict') return { also_repeated: [] }
+    throw error
+  }
+}
 
 /** @param {Preview} preview */
 const warningsOf = ({ warnings = [] }) => warnings.map(({ message }) => sentence(message))

@@ -161,6 +161,8 @@ CREATE_ONLY_SINCE: Final = 8
 REMOTE_RUNS_SINCE: Final = 9
 #: From this version on, plans record the rules that keep a failure from ending green; see `field_versions.Rule`.
 FAILURE_RULES_SINCE: Final = 9
+#: From this version on, an attempt can end with unknown steps, and a retry is refused if it has a rival run.
+RETRY_RULES_SINCE: Final = 9
 #: The version that introduced each command type, for types added after the first version.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -275,6 +275,8 @@ CREATE INDEX run_by_actor ON run (project, CASE
 CREATE INDEX run_of_branch_or_tag ON run (project, name, id)
   WHERE repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL;
 CREATE INDEX run_of_working_tree ON run (project, owner, id) WHERE git_event = 'local' AND retry_of IS NULL;
+CREATE INDEX run_by_scheduled_time ON run (project, name, IIF(json_valid(plan), json_extract(plan, '$.scheduled.at'), NULL))
+  WHERE IIF(json_valid(plan), json_extract(plan, '$.scheduled.at'), NULL) IS NOT NULL;
 CREATE INDEX run_by_group ON run (concurrency, state, id) WHERE concurrency IS NOT NULL;
 CREATE INDEX run_by_event ON run (project, git_event, state, id) WHERE git_event IS NOT NULL;
 CREATE INDEX run_by_repository ON run (project, repository, git_event, state, id) WHERE repository IS NOT NULL;

@@ -112,7 +112,9 @@ class SlotModel(PlacementModel):
         elif failed:
             (old,), new = self.rng.choice(failed), f"r{self.index:04}"
             kept = tuple(name for name, state in self.states(old).items() if state == "succeeded" and name != "d")
-            assert not self.apply(c.RetryRun(at=self.now, run_id=new, retry_of=old, owner="o", kept=kept)).error
+            if error := self.apply(c.RetryRun(at=self.now, run_id=new, retry_of=old, owner="o", kept=kept)).error:
+                assert "already retries this run" in str(error)
+                return
             self.asked[new] = self.asked[old]
             self.serial |= {new} if old in self.serial else set()
             self.seen["partial retry"] += bool(kept)

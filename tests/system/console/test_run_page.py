@@ -123,14 +123,15 @@ async def test_a_wait_names_its_runs_and_a_retry_of_a_replaced_run_asks(cluster:
     await page.get_by_role("link", name="Orders#1").click()
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Orders#1")
     await page.get_by_role("button", name="Retry all").click()
-    await expect(page.get_by_role("dialog")).to_contain_text("Orders#2 is a newer run")
-    await page.get_by_role("button", name="Retry anyway").click()
-    await expect(page.get_by_role("heading", level=1)).to_contain_text("Orders#3")
+    await expect(page.get_by_text("Orders#2 is a newer run").first).to_be_visible()
+    await expect(page.get_by_role("heading", level=1)).to_contain_text("Orders#1")
 
     await page.goto("/runs")
-    await page.get_by_role("row").filter(has_text=re.compile(r"Orders\s*#2")).get_by_role("checkbox").check()
+    for number in (1, 2):
+        row = page.get_by_role("row").filter(has_text=re.compile(rf"Orders\s*#{number}"))
+        await row.get_by_role("checkbox").check()
     await page.get_by_role("button", name="Retry", exact=True).click()
-    await expect(page.get_by_role("dialog")).to_contain_text("Orders#3 is a newer run")
+    await expect(page.get_by_text("Retried: 1 of 2").first).to_be_attached()
 
 
 async def test_failed_task_can_be_found_and_retried_by_keyboard(cluster: Served, page: Page) -> None:

@@ -42,7 +42,7 @@ _WHY_AGAIN = (
 @click.argument("run", shell_complete=completion.complete_run)
 @click.option("--failed", "is_failed_only", is_flag=True, help="Rerun only unsuccessful tasks and their dependents.")
 @click.option("--from", "start", metavar="TASK", help="Rerun this task, its dependents and all unsuccessful tasks.")
-@click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask about further tasks, newer runs or actions.")
+@click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask about further tasks or newer actions.")
 @hold_option
 @add_follow_options
 @stdio.result_option

@@ -16,7 +16,7 @@ from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.push_attribution import PUSHER
-from pistage.core.machine.runs import untrusted, uploaded_trees
+from pistage.core.machine.runs import retry_rivals, untrusted, uploaded_trees
 from pistage.core.machine.runs.submissions import Draft, Origin, admit, draft_of
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.machine.strictness import is_strict
@@ -51,6 +51,8 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
         origin = _with_trigger_of_older_masters(origin)
     else:
         origin, head = _apply_repository_rules(tx, origin, head)
+    if not command.rolls_back and command_version(tx.db) >= versions.RETRY_RULES_SINCE:
+        retry_rivals.refuse_if_rivalled(tx, command.retry_of)
     if not command.rolls_back or command_version(tx.db) < versions.PAUSES_SINCE:
         # Two runs must not work on the same scheduled time at once. From `PAUSES_SINCE` on, a rollback is exempt.
         schedule_results.refuse_if_running(tx, head.scheduled)

@@ -4,13 +4,12 @@ A retry uses the plan of the original run, but three things may have changed sin
 
 - A task waited for a run of another pipeline, say `extract#7`, and `extract#8` has since replaced that run. The task is
   marked, so that the retry repeats it.
-- A newer run exists for the same scheduled time. The retry gets a warning.
+- A newer run exists for the same scheduled time, or another retry is unfinished. The retry is refused.
 - An action that the run uses has a newer version. The retry gets a warning.
 """
 
 from __future__ import annotations
 
-import shlex
 from typing import Final
 
 from pistage.core import codec
@@ -21,7 +20,6 @@ from pistage.master.state.queries.run_queries import RunToRetry
 from pistage.master.triggers.accepted_runs import load_ended_waits
 from pistage.value import replace
 
-_NEWER_RUN: Final = "newer-run"
 _NEWER_ACTION: Final = "newer-action"
 _NAMED_MAX: Final = 5
 
@@ -39,18 +37,15 @@ async def load_run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     return replace(ended, tasks=tuple(replace(task, has_replaced_runs=task.name in outdated) for task in ended.tasks))
 
 
+async def refuse_if_rivalled(snapshot: Snapshot, run_id: str) -> None:
+    """Raise PistageError `conflict` if another run forbids a retry of a run."""
+    if refusal := await retry_queries.load_rival_refusal(snapshot, run_id):
+        raise refusal
+
+
 async def retry_warnings(snapshot: Snapshot, run_id: str) -> tuple[PlanWarning, ...]:
     """Return the warnings for a retry of a run."""
-    # Start with the run's own warning about a newer run. Suppose that #3 is a retry of #1, and was warned that #2 is
-    # newer. #3 is now the latest run, so the query below finds nothing. But a retry of #3 still has the old plan of #1.
-    warnings = [one for one in await stored_retry_warnings(snapshot, run_id) if one.code == _NEWER_RUN]
-    if newer := await retry_queries.newer_run(snapshot, run_id):
-        # The columns of a run or schedule that has been removed are None.
-        title = newer["run_id"] if newer["name"] is None else f"{newer['name']}#{newer['number']}"
-        message = f"{title} is a newer run for the same scheduled time, and this retry uses an older plan and results"
-        command = f"pistage schedule run {shlex.quote(newer['schedule'] or 'NAME')} --at {newer['at'] or 'DATE'}"
-        hint = f"to run the current pipeline, use `{command}`"
-        warnings = [PlanWarning(code=_NEWER_RUN, message=message, hint=hint)]
+    warnings = []
     if actions := await retry_queries.newer_actions(snapshot, run_id):
         named = ", ".join(f"{name!r} (version {version})" for name, version in actions[:_NAMED_MAX])
         more = f" and {len(actions) - _NAMED_MAX} more" if len(actions) > _NAMED_MAX else ""
@@ -64,4 +59,4 @@ async def stored_retry_warnings(snapshot: Snapshot, run_id: str) -> list[PlanWar
     """Return the warnings that a retry was created with."""
     head = await run_queries.head(snapshot, run_id)
     stored: tuple[PlanWarning, ...] = codec.from_json(tuple[PlanWarning, ...], head["warnings"])
-    return [one for one in stored if one.code in {_NEWER_RUN, _NEWER_ACTION}]
+    return [one for one in stored if one.code == _NEWER_ACTION]

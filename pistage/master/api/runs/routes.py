@@ -68,7 +68,12 @@ from pistage.master.api.run_warnings import (
 )
 from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
 from pistage.master.api.runs.remote_runs import PlannedRun, RemotePlanner
-from pistage.master.api.runs.retry_checks import load_run_to_retry, retry_warnings, stored_retry_warnings
+from pistage.master.api.runs.retry_checks import (
+    load_run_to_retry,
+    refuse_if_rivalled,
+    retry_warnings,
+    stored_retry_warnings,
+)
 from pistage.master.api.runs.scripts import parse_script, script_finding_view, without_lines
 from pistage.master.api.triggers.setup import may_have_triggers, set_up_triggers
 from pistage.master.api.views import runs
@@ -376,7 +381,8 @@ class RunHandlers(Mutable, kw_only=False):
     )
     @summary("""Retry a finished run: all tasks, the failed ones with {"failed": true}, or a task and those after it
     with {"from": task}. With "hold_s", which needs an editor, a failed step pauses for that many seconds. The
-    "warnings" name a newer run for the same scheduled time, and newer versions of actions.""")
+    "warnings" name newer versions of actions. The answer is 409 while another retry of the run is unfinished, or if its
+    scheduled time has a newer run that has succeeded or is unfinished.""")
     async def retry(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
@@ -397,6 +403,8 @@ class RunHandlers(Mutable, kw_only=False):
                 wanted,
                 keeps_failures=self.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE,
             )
+            if self.replica.command_version < versions.RETRY_RULES_SINCE:  # the state machine does not check yet
+                await refuse_if_rivalled(snapshot, run_id)
             warnings = await retry_warnings(snapshot, run_id)
         command = RetryRun(
             run_id=wire.new_id(),
@@ -425,6 +433,7 @@ class RunHandlers(Mutable, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
             kept = await tasks_to_keep(snapshot, run_id, RetryBody(failed=is_partial, start=start), keeps_failures=True)
+            await refuse_if_rivalled(snapshot, run_id)
             ended = await run_queries.run_to_retry(snapshot, run_id)
             warnings = [plan_warning_view(one) for one in await retry_warnings(snapshot, run_id)]
         repeated = also_repeated(ended.tasks, kept, start) if is_partial else []

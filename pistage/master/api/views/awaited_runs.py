@@ -63,7 +63,7 @@ async def _warning(snapshot: Snapshot, run: Row, task: str, replaced: Sequence[A
         named += ", …"
     message = f"the task {task!r} accepted results of {named} that a newer run or a running backfill replaces"
     hint = None
-    if not await retry_queries.newer_run(snapshot, run["id"]):
+    if not await retry_queries.load_rival_refusal(snapshot, run["id"]):
         title = shlex.quote(f"{run['name']}#{run['number']}")
         hint = f"to use the new results, run `pistage retry {title} --from {shlex.quote(task)}`"
     return PlanWarning(code="replaced-input", message=message, hint=hint)

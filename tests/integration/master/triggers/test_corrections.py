@@ -62,6 +62,13 @@ class Team(NamedTuple):
         answer = await self.call("GET", f"runs/{run_id}/retry?{query}")
         return answer["also_repeated"], codes_of(answer)
 
+    async def refusal(self, run_id: str) -> Any:
+        """Return the problem with which both a retry and its preview are refused."""
+        _, previewed = await self.api.call("GET", f"/api/v1/runs/{run_id}/retry?all=1")
+        status, problem = await retry(self.api, run_id)
+        assert (status, previewed.get("detail")) == (409, problem.get("detail")), problem
+        return problem
+
     async def failed_week(self) -> str:
         """Export March 4 to 6, and return a run of Weekly for these dates whose last task has failed."""
         await self.call("POST", "runs", data=WEEKLY)
@@ -87,7 +94,7 @@ async def test_every_date_ends_with_its_newest_inputs_and_code(tmp_path: Path, s
         corrections = Corrections(api, agent, seed)
         await corrections.live(stories=nightly.seeds(3, 9))
     assert corrections.violations == set()
-    assert corrections.reached["newer-run"] > 0
+    assert corrections.reached["a retry is refused"] > 0
 
 
 async def test_a_partial_retry_repeats_a_wait_if_any_of_its_runs_was_replaced(team: Team) -> None:
@@ -193,34 +200,69 @@ async def test_a_wait_for_the_own_time_is_refused(team: Team) -> None:
         assert "cannot wait for its own time" in (await team.api.run(await team.run_at("Self", 4)))["reason"]
 
 
-async def test_a_retry_warns_of_a_newer_run_for_its_date_and_passes_the_warning_on(team: Team) -> None:
+async def test_a_retry_is_refused_if_its_date_has_a_newer_successful_run(team: Team) -> None:
     first = await team.run_at("Orders", 4, 0)
     await team.run_at("Orders", 5, 0)
     assert await team.preview(first, "all=1") == ([], [])
-    newer = await team.run_at("Orders", 4, 0)
-    assert await team.preview(newer, "all=1") == ([], [])
-    assert await team.preview(first, "all=1") == ([], ["newer-run"])
-    answers = [(await retry(team.api, first, headers={"Idempotency-Key": "k"}))[1] for _ in range(2)]
-    assert all("Orders#3 is a newer run" in one["warnings"][0]["message"] for one in answers)
-    await team.work(1)
-    _, again = await retry(team.api, answers[0]["id"], {"failed": True})
-    assert codes_of(again) == codes_of(await team.api.run(again["id"])) == ["newer-run"]
+    newer = await team.run_at("Orders", 4)
+    assert (
+        "Orders#3 is a newer run for the same scheduled time and has not ended" in (await team.refusal(first))["detail"]
+    )
     await team.work(0)
-    name, _, at = again["warnings"][0]["hint"].rstrip("`").split()[-3:]
+    assert await team.preview(newer, "all=1") == ([], [])
+    await team.run_at("Orders", 4, 1)
+    await compact_history(team.api.master.context.replica)
+    refusal = await team.refusal(first)
+    assert "Orders#3 is a newer run for the same scheduled time and has succeeded" in refusal["detail"]
+
+    name, _, at = refusal["hint"].rstrip("`").split()[-3:]
     fresh = await team.call("POST", f"schedules/{name}/run", json={"at": at})
-    assert (fresh["scheduled_at"], fresh["warnings"]) == (again["scheduled_at"], [])
+    assert fresh["scheduled_at"] == (await team.api.run(first))["scheduled_at"]
+    await team.work(0)
+    await team.call("DELETE", f"runs/{fresh['id']}")
+    assert fresh["id"] in (await team.refusal(newer))["detail"]
 
 
-async def test_a_retry_of_a_downstream_run_warns_once_its_date_has_run_again(team: Team) -> None:
+async def test_a_date_is_retried_until_one_of_its_runs_succeeds(team: Team) -> None:
+    for _ in range(2):
+        await team.run_at("Orders", 4, 1)
+    for title, exit_code in (("Orders#1", 1), ("Orders#2", 1), ("Orders#3", 0)):
+        assert (await retry(team.api, title))[0] == 201
+        await team.work(exit_code)
+    for number in (1, 2, 3, 4):
+        assert "Orders#5 is a newer run" in (await team.refusal(f"Orders%23{number}"))["detail"]
+    assert (await retry(team.api, "Orders#5"))[0] == 201
+
+
+async def test_a_retry_of_a_downstream_run_is_refused_once_its_date_has_run_again(team: Team) -> None:
     await team.call("POST", "runs", data=f"name: Load\n{HEAD}after: Orders\nrun: load")
     await team.run_at("Orders", 4, 0, 1)
     assert codes_of((await retry(team.api, "Load#1"))[1]) == []
+    await team.work(0)
+    assert await team.preview("Load%232", "all=1") == ([], [])
+    assert "Load#2 is a newer run" in (await team.refusal("Load%231"))["detail"]
+    await team.run_at("Orders", 4, 0, 1)
+    assert "Orders#2 is a newer run" in (await team.refusal("Load%232"))["detail"]
+    assert (await retry(team.api, "Load#3"))[0] == 201
+
+
+@pytest.mark.parametrize("has_older_masters", [False, True])
+async def test_a_retry_is_refused_while_another_retry_of_the_run_is_unfinished(
+    team: Team, has_older_masters: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(versions, "RETRY_RULES_SINCE", versions.NEWEST + has_older_masters)
+    for _ in range(2):
+        await team.call("POST", "runs", data=f"name: Pay\n{HEAD}run: pay")
+        await team.work(1)
+    statuses = [(await retry(team.api, "Pay#1", headers={"Idempotency-Key": "k"}))[0] for _ in range(2)]
+    assert statuses == [201, 200]
+    assert (await team.refusal("Pay%231"))["detail"] == "Pay#3 already retries this run, and has not ended"
     await team.work(1)
-    assert await team.preview("Load%232") == ([], [])
-    await team.run_at("Orders", 4)
-    assert await team.preview("Load%232") == ([], ["newer-run"])
-    await team.work(0, 1)
-    assert [await team.preview(f"Load%23{number}") for number in (2, 3)] == [([], ["newer-run"]), ([], [])]
+    assert [(await retry(team.api, title))[0] for title in ("Pay#3", "Pay#2")] == [201, 201]
+    for number in (1, 3):
+        assert "Pay#4 already retries" in (await team.refusal(f"Pay%23{number}"))["detail"]
+    await team.work(0, 0)
+    assert (await retry(team.api, "Pay#1"))[0] == 201
 
 
 @pytest.mark.parametrize("body", [{"action": "Tax"}, {"definition": f"name: Sales\n{HEAD}tasks: {{t: {{call: Tax}}}}"}])

@@ -119,7 +119,9 @@ class Corrections:
         await self._run_at(name, day)
         await self._work()
         self._failure_rate = self._rng.choice((0, 0.6))
-        await self._retry(old, self._rng.choice(({}, {"from": "export" if name == "Orders" else "publish"})))
+        body = self._rng.choice(({}, {"from": "export" if name == "Orders" else "publish"}))
+        status, _ = await self._api.call("POST", f"/api/v1/runs/{old}/retry", json=body)
+        self.reached["a retry is refused"] += status == 409
 
     async def _follow_messages(self) -> None:
         for _ in range(_ROUNDS_MAX):

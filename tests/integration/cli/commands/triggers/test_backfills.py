@@ -65,12 +65,19 @@ def test_show_names_awaited_runs_and_retry_asks_after_a_correction(
     assert "accepted Orders#1 of 2025-03-01 (replaced)" in shown
     assert "pistage retry 'Revenue#1' --from w" in shown
 
-    code, _, err = verb("retry Orders#1 --detach")
-    assert (code, err.count("warning: Orders#2 is a newer run")) == (0, 1)
+    code, _, err = verb("retry Orders#1 --yes --detach")
+    assert code != 0 and "Orders#2 is a newer run" in err and "pistage schedule run Orders --at 2025-03-01" in err
+    assert verb("retry Revenue#1 --detach").code == 0
+
+    served.do(served.api.call("PUT", "/api/v1/actions/Tax", data="name: Tax\ntasks: {old: {wait: 0s}}"))
+    _, run = served.do(served.api.call("POST", "/api/v1/runs", json={"action": "Tax"}))
+    served.do(served.api.ended(run["id"]))
+    served.do(served.api.call("PUT", "/api/v1/actions/Tax", data="name: Tax\ntasks: {new: {wait: 0s}}"))
     monkeypatch.setattr(terminal, "is_interactive", lambda: True)
     monkeypatch.setattr(terminal, "confirms", lambda _: False)
-    assert "nothing was retried" in verb("retry Orders#1 --detach").err
-    assert [verb(f"retry {words} --detach").code for words in ("Orders#1 --yes", "Revenue#1")] == [0, 0]
+    assert "nothing was retried" in verb("retry Tax#1 --detach").err
+    code, _, err = verb("retry Tax#1 --yes --detach")
+    assert (code, err.count("warning: this retry uses the old code")) == (0, 1)
 
 
 def test_ps_filters_by_every_event(verb: Verb) -> None:  # noqa: F811

@@ -63,8 +63,9 @@ def test_run_is_a_fix_if_it_turns_the_latest_result_of_its_branch_from_failed_to
     for step in range(120):
         run_id, ended = f"r{step:03}", sorted(commit_of.keys() - set(running))
         if len(running) < 3 and rng.random() < 0.5:
-            if ended and rng.random() < 0.4:
-                retry(cluster, run_id, of := rng.choice(ended[-3:]))
+            retriable = [one for one in ended if all(commit_of[one] != commit_of[other] for other in running)]
+            if retriable and rng.random() < 0.4:
+                retry(cluster, run_id, of := rng.choice(retriable[-3:]))
                 commit_of[run_id] = commit_of[of]
             else:
                 commit_of[run_id] = (rng.choice("ab"), step)

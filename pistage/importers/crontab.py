@@ -75,6 +75,7 @@ def _converted_entry(
         conversion.todo(draft, at, f"this is not a valid crontab line: {shortened(line)}")
         return draft, conversion
     draft |= {"name": _name_of(command) or draft["name"], "retry": 0, "timeout": "7d", "checkout": False}
+    draft["on_partition"] = "continue"  # cron needs no server to finish a job
     draft["agent"] = [f"host={machine.host}", "runtime=host"]
     draft["schedule"] = {
         "cron": " ".join(schedule.split()),

@@ -20,8 +20,8 @@ ORIGINAL: Final = "#"
 #: The order in which keys are written. `#` is `ORIGINAL`, and `x-` stands for every key that defines an anchor.
 _ORDER: Final = """name description todo # on schedule inputs dep call with concurrency needs when changed paths deploys
     approve may_fail matrix fail_fast max_parallel agent image user tools pull docker compat shell checkout workspace
-    timeout retry services workdir env secrets provider_token files cache build run steps x- tasks outputs artifacts
-    reports""".split()  # noqa: SIM905 - as a list it would fill a screen
+    timeout retry on_partition services workdir env secrets provider_token files cache build run steps x- tasks outputs
+    artifacts reports""".split()  # noqa: SIM905 - as a list it would fill a screen
 _WIDTH: Final = 100
 #: A string that may need no quotes: it starts like a word or a path, and does not end with a space or a colon.
 _PLAIN: Final = re.compile(r"(?:[^\W\d]|[./]\w|\./|~/)[^\n]*(?<![\s:])")

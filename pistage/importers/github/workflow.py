@@ -51,11 +51,9 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     if are_all_jobs_dropped and not conversion.has_idle_jobs:
         conversion.is_dropped = True
         return {}
-    if not draft.get("on"):
-        # GitHub never retries a job by itself. A pipeline with `on` does not either, but one without it would.
-        draft["retry"] = 0
-        if "schedule" not in draft and "todo" not in draft:
-            conversion.todo(draft, root, "no event starts this workflow: write 'on'")
+    draft["retry"] = 0  # GitHub never repeats a job by itself, even if its runner is lost
+    if not draft.get("on") and "schedule" not in draft and "todo" not in draft:
+        conversion.todo(draft, root, "no event starts this workflow: write 'on'")
     return draft
 
 

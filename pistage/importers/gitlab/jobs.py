@@ -529,14 +529,27 @@ def _set_environment(job: GitLabJob, node: Node) -> None:
     job.variables.conversion.note_environment(node, name, "GitLab")
 
 
+#: The causes in `retry.on` for each value of GitLab's `retry:when`.
+_RETRY_CAUSES: Final = {
+    "always": ("failure", "oom", "timeout", "lost", "pull"),
+    "script_failure": ("failure", "oom"),
+    "job_execution_timeout": ("timeout",),
+    "stuck_or_timeout_failure": ("lost",),
+    "runner_system_failure": ("lost", "pull"),
+    "unknown_failure": ("lost",),
+}
+
+
 def _set_retry(job: GitLabJob, node: Node) -> None:
     mapping = as_mapping(node, "max", "when") if isinstance(node, MapNode) else None
     count = as_text(mapping.get("max") if mapping else node)
-    causes = as_texts(mapping.get("when")) if mapping else []
-    if causes and "always" not in causes and "script_failure" not in causes:
-        job.variables.conversion.drop(node, "'retry' for failures of the runner: such tasks are retried anyway")
-    else:
-        job.task["retry"] = int(count) if re.fullmatch("[0-9]", count) else count
+    limit = int(count) if re.fullmatch("[0-9]", count) else count
+    reasons = (as_texts(mapping.get("when")) if mapping else []) or ["always"]
+    if unknown := [reason for reason in reasons if reason not in _RETRY_CAUSES]:
+        job.variables.conversion.drop(node, f"'retry' after '{shortened(unknown[0])}': no task fails for that reason")
+    causes = list(dict.fromkeys(cause for reason in reasons for cause in _RETRY_CAUSES.get(reason, ())))
+    if causes and limit:
+        job.task["retry"] = {"limit": limit, "on": causes}
 
 
 def _set_agent(job: GitLabJob, node: Node) -> None:

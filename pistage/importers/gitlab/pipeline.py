@@ -34,6 +34,7 @@ from pistage.importers.writer import ORIGINAL
 def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     """Convert a GitLab CI file to an equivalent draft pipeline."""
     draft: Draft = {"name": "CI", "compat": "gitlab", "on": {"push": True, "tag": True}}
+    draft["retry"] = 0  # GitLab repeats only the jobs that have `retry`
     has_lfs = "filter=lfs" in (conversion.read(".gitattributes") or "")
     draft["checkout"] = {"depth": 20} | ({"lfs": True} if has_lfs else {})  # the defaults of GitLab's runner
     root = whole_document(root, conversion, draft)  # resolves `include`, `extends` and references

@@ -33,6 +33,7 @@ ADDED[9] |= {"matrix.repeats_equal_items", "text.refuses_denials", "commit.exemp
 ADDED[8] = {"wait.date", "runs.reruns", "retry_run.warnings"}
 ADDED[8] |= {"put_secret.create_key", "events[finished].problem", "verdicts.refusal_problem"}
 ADDED[9] |= {"tasks.checks_tags"}
+ADDED[9] |= {"tasks.retried_once_begun", "events[finished].has_unknown_steps"}
 ADDED[7] |= {"tasks.variants", "legs.variant"}
 ADDED[7] |= {"tasks.concurrency", "plan.parameters", "plans.parameters"}
 ADDED[7] |= {"tasks.wait", "plan.run_timeout_s", "plans.run_timeout_s"}

@@ -26,6 +26,7 @@ NOT_FOR_AGENTS = {
     "Matrix.computed": "agents get a job, which has no matrix",
     "Call.computed": "a call never runs",
     "Wait.date": "the leader waits",
+    "Task.retried_once_begun": "the masters decide on retries, and omit it for older agents",
 }
 
 

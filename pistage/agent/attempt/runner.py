@@ -256,6 +256,8 @@ class Runner:
             provider_wait_ms=self._provider_wait_ms,
             problem=self._secrets.problem,
             is_returned=self._returns_to_queue(result),
+            # An earlier agent process may have started a step without recording it.
+            has_unknown_steps=self._entry.is_inherited and self._may_hide_effects(result),
         )
         await self._report(finished)
         # Mask the reason here. It may be truncated in the middle of a secret, which the log filter cannot know.
@@ -316,6 +318,7 @@ class Runner:
             await self._kill()
         result = results.failed(FailureClass.LOST, reason)
         lost = masked(Finished(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, result=result), self._masks)
+        lost = replace(lost, has_unknown_steps=self._may_hide_effects(result))
         is_unreported = self.finished is None and not self.is_abandoned
         try:
             if is_unreported:
@@ -612,11 +615,12 @@ class Runner:
     def _may_run_again(self) -> bool:
         """Return whether a failed attempt may be reported as lost instead, which makes the task retry.
 
-        The task must allow retries of lost attempts. Return False for a deployment or an approved task once a step has
-        started. Such a task may have had side effects, so an error message in its log does not justify a retry.
+        The task must allow retries of lost attempts. Return False for a task with effects once a step has started,
+        because an error message in its log does not justify a retry. Plans of 0.7.0 never have `limits_repeats`.
         """
         task = self._assign.task
-        has_effects = task.deploys is not None or any(APPROVED_BY in step.env for step in task.steps())
+        is_guarded = task.deploys is not None or any(APPROVED_BY in step.env for step in task.steps())
+        has_effects = is_guarded or task.limits_repeats
         if not task.retry.limits.get(FailureClass.LOST):
             return False
         may_have_had_effects = has_effects and self._steps.has_begun(task.body)
@@ -631,6 +635,9 @@ class Runner:
             # attempt was evicted, or if it had failed and was changed to `lost` afterwards, as for a full disk.
             return self._is_stop_ordered or have_steps_failed
         return True
+
+    def _may_hide_effects(self, result: Result) -> bool:
+        return result.state is State.LOST and self._assign.task.limits_repeats
 
     def _returns_to_queue(self, result: Result) -> bool:
         return result.failure in self._requeued_failures and not self._has_begun_steps()

@@ -176,7 +176,9 @@ def _options_in_parentheses(work: Mapping[str, Any]) -> str:
         terms.append(" ".join(work["shell"]))
     retry_limits = (work.get("retry") or {}).get("limits") or {}
     # A step has a number of `retries`. A task has a `retry` policy, with a limit for each class of failure.
-    retries = work.get("retries") or retry_limits.get("failure")
+    causes = work.get("retried_once_begun")
+    repeats_failed_steps = causes is None or "failure" in causes
+    retries = work.get("retries") or (repeats_failed_steps and retry_limits.get("failure"))
     if retries:
         terms.append(f"retry {retries}")
     return f" ({', '.join(terms)})" if terms else ""

@@ -18,7 +18,7 @@ OWN: Final = {
     Task: """name body contexts needs when skip_reason services parameters resources retry timeout_s queue_timeout_s
         cleanup_s on_partition gang shares_workspace outputs late matrix may_fail artifacts files reports approval
         names_env names_mask_or_summary refusal unchanged_since unchanged_jobs hold_s
-        call called_by is_template item keeps_cached_tools gates""",
+        call called_by is_template item keeps_cached_tools gates retried_once_begun""",
     Context: "id language auth resources shm_bytes",
     Service: "name command env auth health ports user links cpus_milli memory_bytes shm_bytes",
     Step: """id name context script program entrypoint command env parameters shares_parameters workdir user

@@ -411,7 +411,7 @@ class Sessions:
         for message in (*assigns, *cancels, *hold_orders, *queued):
             session.outgoing.put_nowait(message)
         forgotten = [one for one in live if one.is_accepted and one.attempt_id not in kept_ids]
-        ends.extend(_lost(forgotten))
+        ends.extend(_lost(forgotten, self._replica.command_version))
         if ends:
             await self._replica.propose(RecordEvents(events=tuple(ends)))
 
@@ -425,8 +425,9 @@ def _without_capacity(info: AgentInfo) -> AgentInfo:
     return replace(info, lease_s=0, refuses=(), runtimes=(), capacity=replace(info.capacity, slots=0))
 
 
-def _lost(forgotten: Sequence[attempt_queries.LiveAttempt]) -> Iterator[Finished]:
+def _lost(forgotten: Sequence[attempt_queries.LiveAttempt], command_version: int) -> Iterator[Finished]:
     """Yield an event that ends each of these attempts as lost."""
     result = Result(state=State.LOST, failure=FailureClass.LOST, reason="its agent reconnected and had no record of it")
     for one in forgotten:
-        yield Finished(at=wire.now_ms(), attempt_id=one.attempt_id, fence=one.fence, result=result)
+        end = Finished(at=wire.now_ms(), attempt_id=one.attempt_id, fence=one.fence, result=result)
+        yield replace(end, has_unknown_steps=command_version >= versions.RETRY_RULES_SINCE)

@@ -21,6 +21,7 @@ from typing import Final
 from pistage.client import Client
 from pistage.errors import PistageError
 from tests.support.chaos.cluster import TOKEN
+from tests.support.e2e.retries import AFTER_LOSSES
 
 NAME: Final = "Chaos"
 PATIENCE_S: Final = 90.0
@@ -31,7 +32,13 @@ def definition(side_file: Path) -> str:
     """Return a pipeline that appends a line with its key, run and fence to `side_file` on each execution."""
     line = r'printf "%s %s %s\n" "$PISTAGE_PARAM_KEY" "$PISTAGE_RUN_ID" "$PISTAGE_FENCE"'
     return json.dumps(
-        {"name": NAME, "with": {"key": None}, "image": "busybox", "retry": 0, "run": f"{line} >> '{side_file}'"}
+        {
+            "name": NAME,
+            "with": {"key": None},
+            "image": "busybox",
+            "retry": AFTER_LOSSES,
+            "run": f"{line} >> '{side_file}'",
+        }
     )
 
 

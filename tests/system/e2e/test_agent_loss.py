@@ -33,6 +33,7 @@ from tests.support.e2e.fleets import (
     the_engine,
 )
 from tests.support.e2e.processes import output_of, until
+from tests.support.e2e.retries import AFTER_LOSSES
 from tests.support.master.fakes import Api, an_agent
 
 pytestmark = [pytest.mark.engine]
@@ -41,7 +42,7 @@ COUNT = nightly.seeds(4, 10)
 SLOTS = ("--slots", str(COUNT), "--cpus", "8", "--memory", "4Gi", "--stop-grace", "1s")
 #: Long enough for a live agent to start this many containers on a slow machine.
 LEASE = "10s"
-COUNTS = {"name": "Counting", "image": "busybox", "retry": 0, "run": COUNTING}
+COUNTS = {"name": "Counting", "image": "busybox", "retry": AFTER_LOSSES, "run": COUNTING}
 #: The first attempt waits until the test releases it. Later attempts finish immediately.
 STAYING = COUNTS | {"run": f"[ $PISTAGE_ATTEMPT = 1 ] || exec echo again; {COUNTING}"}
 

@@ -16,6 +16,7 @@ from tests.support.e2e.counting import COUNTING, counted
 from tests.support.e2e.fleets import a_fleet, agents_of, all_ended, attempts_of, connected, the_engine
 from tests.support.e2e.own_engine import OwnEngine
 from tests.support.e2e.processes import output_of, until
+from tests.support.e2e.retries import AFTER_LOSSES
 from tests.support.engine import require_engine
 from tests.support.master.fakes import Api
 
@@ -46,7 +47,7 @@ class Work:
 
     def definition(self) -> dict[str, Any]:
         script = f"trap 'exit 143' TERM; [ $PISTAGE_ATTEMPT = 1 ] || exit {self.code}; {COUNTING}; exit {self.code}"
-        base = {"name": self.title, "retry": 0}
+        base = {"name": self.title, "retry": AFTER_LOSSES}
         if self.is_shared:
             return base | {"uses": {"main": [{"run": "true", "image": "busybox"}, {"run": script}]}}
         return base | {"image": "busybox", "run": script}
@@ -64,7 +65,7 @@ WORK = [
     Work("runs on and fails", code=4, stays=True),
     Work("runs on in a shared context", is_shared=True, stays=True),
 ]
-LATE = {"name": "submitted meanwhile", "image": "busybox", "run": "true", "retry": 0}
+LATE = {"name": "submitted meanwhile", "image": "busybox", "run": "true", "retry": AFTER_LOSSES}
 
 
 @pytest.mark.nightly("tests/system/e2e/test_failures.py")

@@ -20,13 +20,14 @@ import pytest
 
 from tests.support.e2e.fleets import Fleet, a_fleet, all_ended, attempts_of, connected
 from tests.support.e2e.processes import until
+from tests.support.e2e.retries import AFTER_LOSSES
 from tests.support.master.fakes import Api
 
 _CONNECTED = re.compile(r"^(\S+ \S+) INFO \S+ master=\S+ epoch=\d+ connected$", re.MULTILINE)
 
 
 def task(script: str, **keys: Any) -> str:
-    return json.dumps({"name": "Task", "image": "busybox", "run": script, "retry": 0, **keys})
+    return json.dumps({"name": "Task", "image": "busybox", "run": script, "retry": AFTER_LOSSES, **keys})
 
 
 def until_made(file: Path) -> str:

@@ -15,6 +15,7 @@ from pistage.core.limits import MIB
 from tests.support import nightly
 from tests.support.e2e.own_engine import OwnEngine
 from tests.support.e2e.processes import Processes
+from tests.support.e2e.retries import AFTER_LOSSES
 from tests.support.git.server import WorkingTree, a_git_server
 from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.oci_images import FakeRegistry, a_layer_with_a_shell
@@ -30,7 +31,7 @@ DISK_MIB, IMAGES, REPOSITORIES, TASKS, AT_ONCE = (100, 41, 30, 200, 2) if nightl
 
 async def build(api: Api, tree: WorkingTree, repository_id: str, image: str) -> list[dict[str, str]]:
     """Push a new commit, wait for its run, and return the attempts of its task."""
-    work = {"image": image, "retry": 0, "run": "test -s /ballast; busybox cp big copy; busybox cmp big copy"}
+    work = {"image": image, "retry": AFTER_LOSSES, "run": "test -s /ballast; busybox cp big copy; busybox cmp big copy"}
     commit = tree.commit({".pistage/ci.yaml": json.dumps({"on": {"push": True}, "uses": {"t": work}})})
     await api.master.context.watcher.look_now(repository_id)
     (run,) = (one for one in (await api.call("GET", "/api/v1/runs"))[1]["items"] if one["git"]["commit"] == commit)

@@ -27,6 +27,7 @@ from pistage.config.layers import load
 from pistage.config.services import AgentConfig, MasterConfig
 from pistage.master.tls.certificates import read_authorities
 from tests.support.e2e.processes import until
+from tests.support.e2e.retries import AFTER_LOSSES
 from tests.support.kubernetes.cluster import WAIT_S, Cluster, Namespace
 from tests.support.kubernetes.cluster import output_of as printed_by
 from tests.support.kubernetes.own_image import push_own_image
@@ -249,7 +250,7 @@ async def release(kubernetes: Cluster, namespace: Namespace) -> AsyncIterator[Re
 
 
 async def submit(client: Client, name: str, script: str, **more: Any) -> str:
-    definition = {"name": name, "image": "busybox", "run": script, "retry": 0, **more}
+    definition = {"name": name, "image": "busybox", "run": script, "retry": AFTER_LOSSES, **more}
     return (await client.submit_run({"definition": json.dumps(definition)}))["id"]
 
 

@@ -55,7 +55,7 @@ class Cluster(SecureMasters):
 
     async def run_one(self) -> None:
         async with self.client() as client:
-            definition = f"name: Count\nretry: 0\nrun: echo number {len(self.runs)}\n"
+            definition = f"name: Count\nretry: {{limit: 3, on: lost}}\nrun: echo number {len(self.runs)}\n"
             run_id = (await client.submit_run({"definition": definition}))["id"]
 
             async def is_over() -> bool:

@@ -203,7 +203,8 @@ _OF_STRUCTURE: Final = (
         "Whether this action changes something outside its task: `true`, `false`, or a condition.",
         word(),
         KeyPlacement.DEFINITION,
-        more="Its callers cannot have [`reuse`](result-reuse.md#tasks-that-cannot-be-reused).",
+        more="Its callers cannot have [`reuse`](result-reuse.md#tasks-that-cannot-be-reused), and get no default "
+        "[retry](../guides/control-flow.md#retry-failed-tasks-and-steps) once a step has begun.",
         home=WHOLE_DEFINITION,
         is_minor=True,
         default=False,
@@ -537,7 +538,8 @@ _RETRY: Final = KeySpec(
     ROOTS | TASKS,
     read=lambda report, node, _: retry_field(report, node),
     default_text="one retry after a failure (none in a file with `on`), and three after a lost agent or a failed pull",
-    more="See [retries](../guides/control-flow.md#retry-failed-tasks-and-steps).",
+    more="Once a step has begun, a task with effects or with `retry: 0` gets no default retry. "
+    "See [retries](../guides/control-flow.md#retry-failed-tasks-and-steps).",
     example=2,
 )
 #: Inherited settings. Their templates are rendered, and the innermost value wins.

@@ -43,6 +43,7 @@ class EnclosingCall(Frozen):
     paths: NameFilter | None = None  # the calling task's `paths` filter, if it has one
     checkout: Checkout | None = Checkout()
     has_events: bool = False  # Git events start one of the calling files, which turns off the default retry
+    has_effects: bool = False  # one of the calling files declares `effects`
     # The members are planned once, as a model. The run copies them for each item of the call's matrix, once it knows
     # the items. This has nothing to do with `{{ }}` templates.
     is_template: bool = False

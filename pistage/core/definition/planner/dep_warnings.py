@@ -24,7 +24,7 @@ from pistage.core.definition.planner.graph import layers_of, needs_of
 from pistage.core.definition.planner.isolation import Storage
 from pistage.core.definition.planner.task_builder import TaskBuilder
 from pistage.core.definition.source.parsing import Definition, TaskSource
-from pistage.core.plans.plan import FailureClass, Retry, Task
+from pistage.core.plans.plan import RETRIED_DEFAULT, FailureClass, Retry, Task
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Frozen, Mutable, field
 
@@ -113,6 +113,9 @@ class _InlinedTask(Frozen):
         """Return everything that works differently because of `dep`."""
         written_retry = self.caller.settings.retry
         caller_retry = written_retry.task if written_retry else self.caller.retry
+        if self.caller.retried_once_begun(self.caller.settings) == ():  # a failed step does not repeat the task
+            kept = {kind: most for kind, most in caller_retry.limits.items() if kind not in RETRIED_DEFAULT}
+            caller_retry = Retry(limits=kept)
         changes = [*self._changed_retries(caller_retry), *self._changed_timeouts(), *self._ignored_keys()]
         action_tasks = self.action.groups
         if len(action_tasks) > 1:

@@ -505,9 +505,11 @@ class Expander(Mutable, kw_only=False):
         action_verdict = decide_when(definition.when, inner_scope, self.renderer, definition.report)
         skip_reason = use.skip_reason or verdict.skip_reason or action_verdict.skip_reason
         conditions = _with_condition(_with_condition(use.conditions, verdict), action_verdict)
-        # With `effects`, an action declares that it changes something outside the task, which rules out `reuse`.
-        effects = definition.node.get("effects") if surroundings.task.has_reuse and not skip_reason else None
-        if evaluate_effects(effects, inner_scope, self.renderer, definition.report):
+        # With `effects`, an action declares that it changes something outside the task, which rules out `reuse`
+        # and automatic retries. Only `reuse` needs a certain answer: otherwise it is safe to assume effects.
+        effects = None if skip_reason else definition.node.get("effects")
+        effects_report = definition.report if surroundings.task.has_reuse else None
+        if evaluate_effects(effects, inner_scope, self.renderer, effects_report):
             surroundings.task.actions_with_effects.append(definition.name)
         surroundings.task.add_constraints(None if skip_reason else beside.constraints, conditions)
         # An action that names its own images does not inherit the `tools` of the caller's task. The images of the

@@ -220,11 +220,12 @@ def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
 
     The commit id is masked. Otherwise a task that tags an image with the commit id would differ in every commit and
     never be skipped. `gang` is left out too. It only names the group of tasks with which this one shares an agent.
+    `retried_once_begun` follows from the rest, and would make every such task differ from its plan of 0.7.0.
     """
     assert plan.git is not None, "only the plan of a commit has paths"
     commit = plan.git.as_seen.commit
     definition = (
-        codec.to_json(Task, replace(task, gang=None)),
+        codec.to_json(Task, replace(task, gang=None, retried_once_begun=None)),
         *(codec.to_json(Volume, one) for one in plan.volumes if one.name in volumes_of(task)),
         *(codec.to_json(Network, one) for one in plan.networks if _joins_network(task, one.name)),
         codec.canonical_json([None if one is None else one.patterns for one in paths]),

@@ -224,7 +224,9 @@ class _TaskPlanner(Frozen, kw_only=False):
         settings = read_settings(node, report, _TASK_SETTINGS).over(file_settings)
         settings = replace(settings, workspace=self._choose_workspace(node, settings.workspace))
         builder = TaskBuilder(
-            self.budget, parameter_names=parameter_names(node.get("reuse"), self.run_parameters, report)
+            self.budget,
+            parameter_names=parameter_names(node.get("reuse"), self.run_parameters, report),
+            owns_retry=node.get("retry") is not None,
         )
         builder.add_constraints(settings.constraints)
         builder.add_approval(self._read_approval(node, readable), report, node)

@@ -25,7 +25,7 @@ from pistage.core.definition.planner.task_concurrency import with_concurrency
 from pistage.core.definition.planner.variants import plan_with_variants
 from pistage.core.definition.planner.waits import with_wait
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts
-from pistage.core.definition.readers.conditions import ConditionResult
+from pistage.core.definition.readers.conditions import ConditionResult, evaluate_effects
 from pistage.core.definition.readers.images import check_images_in_use
 from pistage.core.definition.readers.matrix import names_in_matrix, versions_in_matrix
 from pistage.core.definition.readers.outputs import input_of
@@ -177,6 +177,8 @@ def _plan_variant(
 
 def _builder_of(expander: Expander, site: CallSite, source: TaskSource) -> TaskBuilder:
     has_events = site.definition.events is not None or site.call.has_events
+    declares_effects = evaluate_effects(site.definition.node.get("effects"), site.scope, expander.renderer)
+    is_whole_file = source.node is site.definition.node
     return TaskBuilder(
         expander.budget,
         name=source.name,
@@ -184,6 +186,9 @@ def _builder_of(expander: Expander, site: CallSite, source: TaskSource) -> TaskB
         artifacts=names_of_artifacts(source.artifacts),
         has_reports=source.reports is not None,
         has_reuse=source.reuse is not None,
+        is_of_file_with_effects=declares_effects or site.call.has_effects,
+        # A `retry` beside a file's `effects` is meant for those effects.
+        owns_retry=source.settings.get("retry") is not None or is_whole_file or declares_effects,
         parameter_names=parameter_names(source.reuse, site.scope, site.definition.report),
         checkout=checkout_of(site, source, expander.library),
         retry=WITHOUT_FAILURES if has_events else Retry(),  # with events in `on`, failures are not retried by default

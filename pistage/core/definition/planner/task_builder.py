@@ -146,6 +146,8 @@ class TaskBuilder(Mutable, kw_only=False):
     parameter_names: frozenset[str] | None = None  # from `reuse.parameters`
     has_docker: bool = False  # the task or one of its actions has `docker: true`
     actions_with_effects: list[str] = field(default_factory=list)  # they change something outside the task
+    is_of_file_with_effects: bool = False  # the task's own file, or a file that calls it, has `effects`
+    owns_retry: bool = False  # `retry` is written for this task, and not as a default for all tasks of its file
     todos: list[str] = field(default_factory=list)  # the `todo` notes of the task and of the files that it calls
     checkout: Checkout | None = None
     retry: Retry = field(default_factory=Retry)  # the default, if the task's settings have no `retry`
@@ -171,6 +173,21 @@ class TaskBuilder(Mutable, kw_only=False):
     def next_number(self) -> int:
         """Return the id that the next step added to this task will get, as an integer, without allocating it."""
         return self._step_count + 1
+
+    @property
+    def has_effects(self) -> bool:
+        """Return whether the task deploys, needs an approval or runs an action that declares `effects`."""
+        is_guarded = self._environment is not None or self._approval is not None
+        return is_guarded or self.is_of_file_with_effects or bool(self.actions_with_effects)
+
+    def retried_once_begun(self, settings: SharedSettings) -> tuple[FailureClass, ...] | None:
+        """Return the only failures that may repeat the task's steps, or None if all of its retries may."""
+        retry = settings.retry
+        if retry is not None and retry.limit == 0:
+            return ()
+        if not self.has_effects:
+            return None
+        return retry.causes if retry is not None and self.owns_retry else ()
 
     def next_id(self) -> str:
         """Allocate the id of the next step: "1", "2", … in file order."""
@@ -227,6 +244,7 @@ class TaskBuilder(Mutable, kw_only=False):
             fields.pop("cleanup_s", None)
         return fields | {
             "retry": settings.retry.task if settings.retry else self.retry,
+            "retried_once_begun": self.retried_once_begun(settings),
             "timeout_s": settings.timeout_s or _time_limit_s(limits.TASK_TIMEOUT_DEFAULT_S, _step_timeouts_s(body)),
             "shares_workspace": settings.workspace is Workspace.SHARED,
             "approval": self._approval,

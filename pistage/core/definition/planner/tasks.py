@@ -218,6 +218,7 @@ def _enclosing_call(
 ) -> EnclosingCall:
     """Return what the members of the call `source` inherit."""
     outer = site.call
+    effects = site.definition.node.get("effects")
     reader = FilesReader(site.definition.report, expander.renderer, site.scope)
     files = reader.of_group(None, source.files, None, artifact_names_of(needed)).files  # without artifacts and reports
     return replace(
@@ -229,6 +230,7 @@ def _enclosing_call(
         paths=source.paths,
         checkout=checkout_of(site, source, expander.library),
         has_events=outer.has_events or site.definition.events is not None,
+        has_effects=outer.has_effects or evaluate_effects(effects, site.scope, expander.renderer),
     )
 
 

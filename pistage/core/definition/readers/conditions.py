@@ -134,22 +134,22 @@ def decide_when(
     return result
 
 
-def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport) -> bool:
+def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport | None = None) -> bool:
     """Evaluate the `effects` key, and return whether the pipeline file or action declares that it has side effects.
 
-    A value that is invalid or not known yet counts as true.
+    A value that is invalid or not known yet counts as true, and is an error in `report` if that is given.
     """
     if node is None:
         return False
     scratch = LintReport()  # keeps the errors out of `report`
-    result = evaluate_when(node, scope, renderer, scratch.for_document(report.action))
-    if scratch.findings or result.when is not None:
+    result = evaluate_when(node, scope, renderer, scratch.for_document(report.action if report else None))
+    if not scratch.findings and result.when is None:
+        return result.skip_reason is None
+    if report is not None:
         message = "'effects' is not true, false or a condition on known parameters, so it counts as true"
-        report.slip(
-            node, "bad-effects", message, "write effects: true, or a condition such as effects: .push", effect=""
-        )
-        return True
-    return result.skip_reason is None
+        hint = "write effects: true, or a condition such as effects: .push"
+        report.slip(node, "bad-effects", message, hint, effect="")
+    return True
 
 
 def _is_boolean(node: ScalarNode, scope: Scope) -> bool:

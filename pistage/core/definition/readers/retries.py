@@ -62,7 +62,7 @@ RETRY: Final = level_of(
         "on",
         "The failures that are retried.",
         schemas.any_of(_RETRIED, schemas.list_of(_RETRIED)),
-        default_text="`failure` and `oom`; `lost` and `pull` keep their three retries",
+        default_text="`failure` and `oom`; `lost` and `pull` keep their default retries",
         example=["failure", "lost"],
     ),
     KeySpec(
@@ -84,6 +84,7 @@ class RetrySetting(Frozen, kw_only=False):
     task: Retry
     limit: int
     memory_at: SourcePosition | None = None  # position of `memory`, for diagnostics once the containers are known
+    causes: tuple[FailureClass, ...] = RETRIED_DEFAULT  # those that `limit` applies to; the others have their defaults
 
     @property
     def in_place(self) -> tuple[FailureClass, ...]:
@@ -98,7 +99,8 @@ def retry_schema() -> Schema:
 def retry_field(report: DocumentReport, node: Node | None, *, in_place: bool = False) -> RetrySetting | None:
     """Parse `retry`, which is either a mapping or the number of retries after a failed command.
 
-    The number form leaves the default retries after a lost agent or a failed image pull unchanged.
+    The number form leaves the default retries after a lost agent or a failed image pull in `Retry.limits`. The planner
+    decides whether they apply once a step has begun.
 
     Set `in_place` if the key is on a step rather than a task. A step is retried in its existing container.
     """
@@ -128,7 +130,8 @@ def _mapped(report: DocumentReport, node: MapNode) -> RetrySetting:
     classes = _classes(report, node.get("on"))
     memory = _memory(report, node.get("memory"))
     task = Retry(limits=_limits(limit, classes), backoff=_backoff(report, node.get("backoff")), memory=memory)
-    return RetrySetting(task, limit, None if memory is None else node.keys["memory"])
+    causes = RETRIED_DEFAULT if classes is None else tuple(dict.fromkeys(classes))
+    return RetrySetting(task, limit, None if memory is None else node.keys["memory"], causes)
 
 
 def _limits(limit: int, classes: list[FailureClass] | None) -> dict[FailureClass, int]:

@@ -94,8 +94,9 @@ def lose(tx: Transaction, command: c.LoseAgent) -> dict[str, object]:
 def _lose_attempts(tx: Transaction, agent_id: str, reason: str) -> list[str]:
     """End an agent's unfinished attempts as lost, and give up the volumes on it. Return the ids of the attempts."""
     live = attempts.live_attempts_of(tx.db, agent_id)
+    lost = Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
     for attempt_id in live:
-        attempts.end(tx, attempt_id, Result(state=State.LOST, failure=FailureClass.LOST, reason=reason))
+        attempts.end(tx, attempt_id, lost, has_unknown_steps=True)
     lost_volumes.lose_with_agent(tx, agent_id, ReasonCode.TEXT.of(message=reason))
     return live
 

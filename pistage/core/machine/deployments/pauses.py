@@ -67,14 +67,14 @@ attempt.started_at IS NOT NULL AND EXISTS (SELECT 1 FROM agent WHERE id = attemp
 # 1. The joins lead from the attempt to its deployment. A matrix job uses the deployment of its matrix, `leg_of`.
 # 2. No restore pause applies to the deployment: there is none (`is_known`), or the deployment may pass it. Otherwise
 #    that pause already holds it back.
-# 3. The attempt has got far enough to change the environment.
+# 3. The attempt has got far enough to change the environment. The second parameter says that the caller knows this.
 _LOST_DEPLOYMENT: Final = f"""
 SELECT {_PLACE_AND_TITLE} FROM attempt JOIN task USING (run_id, position)
 JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
 JOIN environment ON {OF_DEPLOYMENT}
 WHERE attempt.id = ?
   AND (is_known OR instr(allowed, 'restore'))
-  AND ({_HAS_STARTED_STEP} OR {_HAS_STARTED_ON_LOST_AGENT})
+  AND (? OR {_HAS_STARTED_STEP} OR {_HAS_STARTED_ON_LOST_AGENT})
 """
 # `begun` numbers an environment's deployments in the order in which they started. This selects the highest number among
 # those with the same place, pipeline and task as `deployment`. Unqualified columns belong to `other`. An ordinary
@@ -111,12 +111,14 @@ def note_rollback(tx: Transaction, key: TaskKey) -> None:
     _pause(tx, PauseKind.ROLLBACK, tx.db.execute(sql, key.id).fetchall())
 
 
-def note_loss(tx: Transaction, attempt_id: str) -> bool:
+def note_loss(tx: Transaction, attempt_id: str, *, may_have_begun: bool) -> bool:
     """Pause the environment that a lost attempt may have changed or may still be changing.
 
     Return whether an environment was paused.
     """
-    rows = tx.db.execute(_LOST_DEPLOYMENT, (attempt_id,)).fetchall() if environment_scopes.has_pauses(tx.db) else []
+    if not environment_scopes.has_pauses(tx.db):
+        return False
+    rows = tx.db.execute(_LOST_DEPLOYMENT, (attempt_id, may_have_begun)).fetchall()
     _pause(tx, PauseKind.LOST, rows)
     return bool(rows)
 

@@ -8,7 +8,7 @@ task the first of these outcomes that applies:
 3. It waits again, because it polls for a condition with `wait.every`, and the condition is not met yet. Such an attempt
    is a "probe".
 4. It is queued again without using a retry, because the Git provider is down and `provider_wait_ms` has not passed.
-5. It is retried, because it has retries left for this class of failure.
+5. It is retried, because it has retries left for this class of failure, and no effect would be repeated unasked.
 6. It finishes with the attempt's result.
 
 A cancelled task is never queued again. A "gang" is a group of tasks that must share one agent.
@@ -36,6 +36,7 @@ from pistage.core.machine.placement.colocation import FATAL_VOLUME_LOSS
 from pistage.core.machine.runs import (
     artifacts_and_caches,
     attempt_progress,
+    begun_steps,
     cancellation,
     debug_marks,
     holds,
@@ -126,6 +127,7 @@ class _EndedAttempt(Frozen):
     result: Result
     cancel_reason: str | None  # None unless the task was cancelled
     failures: dict[str, int]  # the task's failed attempts by failure class; `_retry_if_allowed` adds this one
+    has_unknown_steps: bool  # as in `Finished`
 
 
 def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
@@ -174,6 +176,7 @@ def end(
     is_returned: bool = False,
     provider_wait_ms: int = 0,
     problem: str = "",
+    has_unknown_steps: bool = False,
 ) -> None:
     """Finish a running attempt, and give its task an outcome. The event `Finished` documents the keyword arguments."""
     row, timing_columns = _load_ending(tx.db, attempt_id)
@@ -188,7 +191,14 @@ def end(
         task_results.note_attempt(tx, key, result.state, observed)
     _store_result(tx, attempt_id, result, at or tx.at)
     failures = json.loads(row.failures)
-    attempt = _EndedAttempt(id=attempt_id, key=key, result=result, cancel_reason=cancel_reason, failures=failures)
+    attempt = _EndedAttempt(
+        id=attempt_id,
+        key=key,
+        result=result,
+        cancel_reason=cancel_reason,
+        failures=failures,
+        has_unknown_steps=has_unknown_steps,
+    )
 
     if row.volume_loss and _fails_for_volumes(tx, key, result, is_fatal=bool(row.fatal_volume_loss)):
         states.end_task(tx, key, State(row.state), State.FAILED, Reason.load(row.volume_loss))
@@ -309,6 +319,7 @@ def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
         is_returned=event.is_returned or bool(event.missing_volume),
         provider_wait_ms=event.provider_wait_ms if event.result.failure is FailureClass.PULL else 0,
         problem=event.problem,
+        has_unknown_steps=event.has_unknown_steps,
     )
 
 
@@ -364,6 +375,9 @@ def _provider_wait_of(tx: Transaction, attempt: _EndedAttempt, provider_wait_ms:
     """
     if not provider_wait_ms or attempt.cancel_reason is not None or probes.is_overdue(tx, attempt.key):
         return None
+    task = _load_task(tx.db, attempt.key)
+    if task is not None and task.limits_repeats and begun_steps.has_reported_step(tx.db, attempt.id):
+        return None
     return provider_waits.deadline_and_tries(tx, attempt.key, attempt.id, provider_wait_ms)
 
 
@@ -383,12 +397,14 @@ def _retry_if_allowed(tx: Transaction, attempt: _EndedAttempt) -> bool:
     if failure is None:
         return False
     attempt.failures[failure] = attempt.failures.get(failure, 0) + 1
-    # A lost attempt that may have changed an environment pauses that environment.
-    has_paused_environment = attempt.result.state is State.LOST and pauses.note_loss(tx, attempt.id)
-    if attempt.cancel_reason is not None or has_paused_environment:
-        return False
     task = _load_task(tx.db, key)
-    if task is None:
+    may_have_effects = task is not None and task.limits_repeats and _may_have_begun(tx.db, attempt)
+    # A lost attempt that may have changed an environment pauses that environment.
+    is_lost = attempt.result.state is State.LOST
+    has_paused_environment = is_lost and pauses.note_loss(tx, attempt.id, may_have_begun=may_have_effects)
+    if attempt.cancel_reason is not None or has_paused_environment or task is None:
+        return False
+    if may_have_effects and not task.may_repeat_steps_after(failure):
         return False
     if task.wait and probes.is_overdue(tx, key):
         return False
@@ -401,6 +417,12 @@ def _retry_if_allowed(tx: Transaction, attempt: _EndedAttempt) -> bool:
     _queue_again(tx, attempt, ready_at, memory_bytes=raised_memory)
     queued_tasks.announce(tx, key.run_id, key.position)
     return True
+
+
+def _may_have_begun(db: sqlite3.Connection, attempt: _EndedAttempt) -> bool:
+    if begun_steps.has_reported_step(db, attempt.id):
+        return True
+    return attempt.has_unknown_steps and begun_steps.was_free_to_begin(db, attempt.id)
 
 
 def _queue_again(

@@ -214,6 +214,8 @@ def _basic_assignment(attempt: _QueuedAttempt) -> wire.Assign:
     is_probe = task.wait is not None and bool(task.wait.every_s)  # the task is repeated until it succeeds
     if task.wait is not None:
         task = replace(task, wait=None)  # older agents reject this field
+    if not attempt.agent_supports(Feature.RELEASE_0_8):  # the masters apply this rule for older agents too
+        task = replace(task, retried_once_begun=None)
     # A probe is expected to fail, so it is not paused for debugging (`hold_s`).
     if task.hold_s and (is_probe or attempt.is_never_paused):
         task = replace(task, hold_s=0)

@@ -32,7 +32,8 @@ Invariants, and where they are checked:
     fairness  equal owners get equal shares                                fairness
     ageing    the wait of a low-priority task is bounded                   fairness
 
-With `--waits`, the pipelines have `wait`, and `waiting_world` adds its own invariants.
+With `--waits`, the pipelines have `wait`, and `waiting_world` adds its own invariants. With `--effects`,
+`effects_world` counts how often steps with effects begin, and adds rival retries and restores.
 
 I16 (each scheduled time starts one run) is not checked, because this simulator runs no schedules.
 """

@@ -21,6 +21,7 @@ def main() -> int:
     parser.add_argument("--agents", type=int, help="so many, where the seed would say")
     parser.add_argument("--failures", type=int, default=1, help="stop after so many")
     parser.add_argument("--waits", action="store_true", help="run pipelines that have `wait`")
+    parser.add_argument("--effects", action="store_true", help="run tasks with effects, rival retries and restores")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
     options = parser.parse_intermixed_args()
     if options.mutants:
@@ -41,8 +42,14 @@ def _run(options: argparse.Namespace) -> int:
         range(int(first), int(end or int(first) + 1)), key=lambda s: s != mutants.SHOWN_BY.get(options.mutant)
     )
     has_waits = options.waits or mutants.BY_NAME.get(options.mutant) in mutants.OF_WAITS
+    has_effects = options.effects or mutants.BY_NAME.get(options.mutant) in mutants.OF_EFFECTS
     report = runs.run(
-        seeds, storm_s=options.storm, agents=options.agents, failures_max=options.failures, has_waits=has_waits
+        seeds,
+        storm_s=options.storm,
+        agents=options.agents,
+        failures_max=options.failures,
+        has_waits=has_waits,
+        has_effects=has_effects,
     )
     print(report)
     took_s = time.process_time() - start

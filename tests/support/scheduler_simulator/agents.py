@@ -342,6 +342,8 @@ class Agent:
     def _reported(self, number: int, refused: tuple[str, ...]) -> None:
         for event in self.reports.on_reported(number):
             work = self.works.get(event.attempt_id)
+            if work is not None and isinstance(event, c.Accepted) and event.attempt_id not in refused:
+                work.confirm()
             if work is None or not isinstance(event, c.Finished) or event.attempt_id in refused:
                 continue
             self.world.checker.acknowledged(event)

@@ -37,6 +37,9 @@ class Work:
     def __init__(self, agent: Agent, record: Record) -> None:
         self.agent, self.record = agent, record
         self.execution = agent.world.ground.of_attempt.get(self.id)
+        self._is_confirmed = not record.assign.task.limits_repeats  # only the repeats of such tasks are counted
+        if not self._is_confirmed and not record.events:  # an agent without its journal finds no earlier execution
+            self.execution = None
         self.stop: Result | None = None
         self.is_abandoned = self.is_fenced = self.is_done = self.is_acknowledged = self.is_cleaning = False
         for event in record.events:
@@ -51,7 +54,8 @@ class Work:
                 )
             )
         if self.execution is None:
-            agent.after(agent.world.rng.expovariate(1.0), self._start)
+            if self._is_confirmed:
+                self._start_soon()
         else:
             self.execution.work = self
             agent.world.count("execution found again")
@@ -66,6 +70,12 @@ class Work:
     def may_run_on(self) -> bool:
         """Return whether the attempt may keep running without contact to a master."""
         return self.record.assign.task.on_partition is OnPartition.CONTINUE
+
+    def confirm(self) -> None:
+        """Let the attempt begin, because the masters have committed its acceptance."""
+        if not self._is_confirmed and self.execution is None:
+            self._is_confirmed = True
+            self._start_soon()
 
     def order_stop(self, result: Result, *, grace_s: float, cleanup_s: float = 0.0) -> None:
         """Send the stop signal, kill after the grace period, then clean up.
@@ -91,6 +101,9 @@ class Work:
     def noticed(self) -> None:
         """Handle containers that exited by themselves or with their machine."""
         self.agent.after(0.05 * self.agent.world.rng.random(), self._ended)
+
+    def _start_soon(self) -> None:
+        self.agent.after(self.agent.world.rng.expovariate(1.0), self._start)
 
     def _start(self) -> None:
         if self.stop is not None or self.record.is_over:

@@ -84,8 +84,7 @@ class Ground:
 
     def begin(self, agent: Agent, assign: wire.Assign) -> Execution:
         """Start an attempt's containers. Raise `Violation` if its task runs elsewhere or the agent lacks capacity."""
-        row = self.world.cluster.db.execute(_TASK, (assign.run_id, assign.task.name)).fetchone()
-        execution = Execution(self.world, agent, assign, (assign.run_id, row[0]))
+        execution = Execution(self.world, agent, assign, self.task_of(assign))
         for other in self.of_task.get(execution.task, ()):
             self._overlaps(other, execution)
         here = self.of_agent.setdefault(agent.id, [])
@@ -97,6 +96,10 @@ class Ground:
         self._check_room(agent, here)
         self.world.count("execution")
         return execution
+
+    def task_of(self, assign: wire.Assign) -> TaskId:
+        (position,) = self.world.cluster.db.execute(_TASK, (assign.run_id, assign.task.name)).fetchone()
+        return assign.run_id, position
 
     def ended(self, execution: Execution) -> None:
         self.of_task[execution.task].remove(execution)
@@ -125,7 +128,7 @@ class Ground:
 
     def _is_live(self, execution: Execution) -> bool:
         row = self.world.cluster.db.execute(_STATE, (execution.assign.attempt_id,)).fetchone()
-        return row[0] != State.LOST
+        return row is not None and row[0] != State.LOST  # a restore may have discarded the attempt
 
 
 def _sizes(want: Resources) -> tuple[int, int, int, int]:

@@ -16,6 +16,7 @@ from tests.support.raft_simulator.import_hook import Edit, install
 
 VIEW = "pistage.core.scheduler."
 STATE = "pistage.core.machine."
+_TASK_BUILDER = "pistage.core.definition.planner.task_builder"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,40 @@ def _state(name: str, bug: str, module: str, old: str, new: str) -> Mutant:
     return Mutant(name, bug, ((STATE + module, old, new),))
 
 
+#: These run in `effects_world`. The first four are the rules of 0.7.0.
+OF_EFFECTS = (
+    Mutant(
+        "effects-are-retried",
+        "a task with effects has the default retries",
+        ((_TASK_BUILDER, "        if not self.has_effects:\n", "        if True:\n"),),
+    ),
+    Mutant(
+        "retry-0-spares-losses",
+        "a task with `retry: 0` is retried after its agent is lost",
+        ((_TASK_BUILDER, "if retry is not None and retry.limit == 0:", "if False:"),),
+    ),
+    _state(
+        "retries-overlap",
+        "a run is retried while another retry is unfinished",
+        "runs.retry_rivals",
+        "    (_UNFINISHED_RETRY, _unfinished_retry_error),\n",
+        "",
+    ),
+    _state(
+        "retries-undo-a-date",
+        "a run is retried although its date has a newer result",
+        "runs.retry_rivals",
+        "    (_NEWER_RUN, _newer_run_error),\n",
+        "",
+    ),
+    _state(
+        "unreported-is-unbegun",
+        "a step counts as begun only if its start was reported",
+        "runs.attempts",
+        "return attempt.has_unknown_steps and ",
+        "return False and ",
+    ),
+)
 #: These run in `waiting_world`.
 OF_WAITS = (
     _state(
@@ -132,6 +167,7 @@ OF_WAITS = (
 )
 MUTANTS = (
     *OF_WAITS,
+    *OF_EFFECTS,
     # --- the view --------------------------------------------------------------------------------------------------
     _view(
         "refused-room-is-not-given-back",

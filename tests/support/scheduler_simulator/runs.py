@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tests.support.raft_simulator.violation import Violation
+from tests.support.scheduler_simulator.effects_world import EffectsWorld
 from tests.support.scheduler_simulator.waiting_world import WaitingWorld
 from tests.support.scheduler_simulator.world import World
 
@@ -30,11 +31,13 @@ class Failure:
     storm_s: float
     agents: int | None
     has_waits: bool
+    has_effects: bool
 
     def __str__(self) -> str:
         agents = "" if self.agents is None else f" --agents {self.agents}"
         again = f"python -m tests.support.scheduler_simulator --seeds {self.seed} --storm {self.storm_s:g}{agents}"
-        return f"seed {self.seed}: {self.invariant}: {self.what}\n  again: {again}{' --waits' * self.has_waits}"
+        options = " --waits" * self.has_waits + " --effects" * self.has_effects
+        return f"seed {self.seed}: {self.invariant}: {self.what}\n  again: {again}{options}"
 
 
 @dataclass(slots=True)
@@ -60,11 +63,13 @@ def run(
     agents: int | None = None,
     failures_max: int = 1,
     has_waits: bool = False,
+    has_effects: bool = False,
 ) -> Report:
     """Run seeds until the maximum number of failures is reached."""
     report = Report()
+    kind = EffectsWorld if has_effects else WaitingWorld if has_waits else World
     for seed in seeds:
-        world = (WaitingWorld if has_waits else World)(seed, agents=agents)
+        world = kind(seed, agents=agents)
         failure = failure_of(world, storm_s or storm_of(seed), agents)
         report.seeds += 1
         report.events += world.loop.events
@@ -82,11 +87,10 @@ def failure_of(world: World, storm_s: float, agents: int | None = None) -> Failu
     try:
         world.run(storm_s)
     except Violation as violation:
-        return Failure(
-            world.seed, violation.invariant, str(violation).partition(": ")[2], storm_s, agents, world.has_waits
-        )
+        what = str(violation).partition(": ")[2]
+        return Failure(world.seed, violation.invariant, what, storm_s, agents, world.has_waits, world.has_effects)
     except Exception as error:
         where = traceback.extract_tb(error.__traceback__)[-1]
         what = f"{type(error).__name__}: {error} ({where.filename.rpartition('/')[2]}:{where.lineno})"
-        return Failure(world.seed, "exception", what, storm_s, agents, world.has_waits)
+        return Failure(world.seed, "exception", what, storm_s, agents, world.has_waits, world.has_effects)
     return None

@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING
 
 from pistage import wire
 from pistage.core import commands as c
+from pistage.core.commands import versions
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import PistageError
 from pistage.master.state.queries import assignment_queries, attempt_queries
+from pistage.value import replace
 
 if TYPE_CHECKING:
     from tests.support.scheduler_simulator.cluster import Master
@@ -201,7 +203,8 @@ class Sessions:
         cancels = [cancel for one in live if (cancel := one.cancel(now)) is not None]
         forgotten = [one for one in live if one.is_accepted and one.attempt_id not in held_ids]
         self._world.count("attempt forgotten", len(forgotten))
-        ends += [_lost(one) for one in forgotten]
+        knows_rules = self._master.command_version >= versions.RETRY_RULES_SINCE
+        ends += [replace(_lost(one), has_unknown_steps=knows_rules) for one in forgotten]
         since, session.waiting = session.waiting or [], None
         for message in (*assigns, *cancels, *since):
             session.link.to_agent(message)

@@ -39,6 +39,7 @@ class World:
     """
 
     has_waits = False
+    has_effects = False
 
     def __init__(self, seed: int, *, agents: int | None = None, mix: Mix | None = None) -> None:
         self.seed, self.rng = seed, Random(seed)

@@ -108,7 +108,7 @@ async def test_retry_asks_before_it_repeats_other_tasks(cluster: Served, page: P
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Release#2")
 
 
-async def test_a_wait_names_its_runs_and_a_retry_of_a_replaced_run_asks(cluster: Served, page: Page) -> None:
+async def test_a_wait_names_its_runs_and_a_retry_of_a_replaced_run_is_refused(cluster: Served, page: Page) -> None:
     schedule = "schedule: {cron: '0 2 * * *', enabled: false}"
     await cluster.client.submit({"definition": f"name: Orders\n{schedule}\ntasks: {{export: {{wait: 0s}}}}"})
     await cluster.client.submit(

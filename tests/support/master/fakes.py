@@ -20,7 +20,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.service import Master
 
 TOKEN = "a-token-of-tests"
-HELLO_YAML = "name: Hello\nimage: busybox\nrun: echo hello\nretry: 0\n"
+HELLO_YAML = "name: Hello\nimage: busybox\nrun: echo hello\nretry: {limit: 3, on: [lost, pull]}\n"
 
 
 def a_log(data_dir: Path) -> RaftLog:

@@ -14,9 +14,13 @@ DOWNLOAD = "needs: a, steps: [{uses: actions/download-artifact@v4, with: {name: 
 
 
 def tasks_of(text: str) -> Any:
+    return draft_of(text)["tasks"]
+
+
+def draft_of(text: str) -> Any:
     imported = in_own_image(text)
     assert [one.message for one in imported.remarks if one.kind == "todo"] == []
-    return text_values(read_foreign(imported.text))["tasks"]
+    return text_values(read_foreign(imported.text))
 
 
 def upload(inputs: str, keys: str = "") -> str:
@@ -111,3 +115,24 @@ def test_the_tasks_of_a_deployment_with_several_rules_still_exclude_each_other()
     assert "'ship' fails if 'staging' is skipped" in said(text, "changed")
     plan = plan_at(a_commit(in_own_image(text).text))
     assert [task.name for task in plan.tasks if task.deploys and task.skip_reason is None] == ["ship"]
+
+
+@pytest.mark.parametrize(
+    ("retry", "causes"),
+    [
+        ("0", set()),
+        ("2", {"failure", "oom", "timeout", "lost", "pull"}),
+        ("{max: 2, when: script_failure}", {"failure", "oom"}),
+        ("{max: 2, when: [runner_system_failure, job_execution_timeout]}", {"lost", "pull", "timeout"}),
+        ("{max: 2, when: api_failure}", set()),
+    ],
+)
+def test_a_gitlab_job_is_repeated_only_for_the_causes_of_its_source(retry: str, causes: set[str]) -> None:
+    draft = draft_of(f"stages: [test]\nplain: {{script: [x]}}\nflaky: {{script: [x], retry: {retry}}}")
+    written = draft["tasks"]["flaky"].get("retry", {"limit": "2", "on": []})
+    assert (draft["retry"], draft["tasks"]["plain"].get("retry")) == ("0", None)
+    assert (written["limit"], set(written["on"])) == ("2", causes)
+
+
+def test_a_github_job_is_never_repeated() -> None:
+    assert draft_of("on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: x}]}}")["retry"] == "0"

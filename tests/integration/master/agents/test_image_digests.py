@@ -62,7 +62,9 @@ async def test_pinned_digest_survives_restart_and_retry_of_failed_jobs(tmp_path:
         for body, expected in (({"failed": True}, OLD), ({}, NEW)):
             status, said = await api.call("POST", f"/api/v1/runs/{made['id']}/retry", json=body)
             assert status == 201, said
-            assert await agreed(agent, await accepted(agent), NEW) == expected
+            job = await accepted(agent)
+            assert await agreed(agent, job, NEW) == expected
+            await agent.finish(job)
 
 
 async def test_digest_of_a_local_image_is_not_pinned_for_other_jobs(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ import pytest
 from pistage import wire
 from pistage.background import running
 from pistage.core import commands as c
+from pistage.core.features import Feature
 from pistage.core.model import Result, State
 from pistage.master.consensus.members import Members
 from pistage.master.consensus.replica import Replica
@@ -164,6 +165,21 @@ async def test_accepted_attempt_missing_after_reconnect_is_retried(tmp_path: Pat
             await again.finish(second)
             ended = await api.ended(run["id"])
             assert [attempt["state"] for attempt in ended["tasks"][0]["attempts"]] == ["lost", "succeeded"]
+
+
+@pytest.mark.parametrize("features", [(), tuple(Feature)], ids=["older agent", "current agent"])
+async def test_accepted_attempt_missing_after_reconnect_is_not_repeated_with_retry_0(
+    tmp_path: Path, features: tuple[Feature, ...]
+) -> None:
+    async with a_master(tmp_path) as api:
+        async with an_agent(api, features=features) as (agent, _):
+            run = await api.submit("name: Pay\nimage: busybox\nretry: 0\nrun: pay")
+            assign = await agent.receive(wire.Assign)
+            assert assign.task.limits_repeats is bool(features)  # an older agent would reject the field
+            await agent.report(c.Accepted(at=wire.now_ms(), attempt_id=assign.attempt_id, fence=assign.fence))
+        async with an_agent(api, agent.id, incarnation="i2", features=features):
+            ended = await api.ended(run["id"])
+    assert [attempt["state"] for attempt in ended["tasks"][0]["attempts"]] == ["lost"]
 
 
 async def test_a_silent_agent_is_lost_after_its_lease(tmp_path: Path) -> None:

@@ -90,6 +90,9 @@ async def test_retry_from_a_task_reruns_the_task_and_its_dependents(tmp_path: Pa
         status, new = await retry(api, "Chain#1", {"from": "build"})
         assert status == 201
         assert states(new) == {"fetch": "succeeded", "build": "queued", "ship": "pending"}
+        for data in (b"4", b"5"):
+            await work(agent, data)
+        await api.ended(new["id"])
         _, whole = await retry(api, "Chain#1")
         assert states(whole) == {"fetch": "queued", "build": "pending", "ship": "pending"}
 

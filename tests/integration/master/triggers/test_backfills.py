@@ -363,7 +363,8 @@ async def test_scheduled_time_cannot_have_two_unfinished_runs(tmp_path: Path) ->
         failed = await work(agent, 1)
         assert await run("c") == 201
         status, said = await api.call("POST", f"/api/v1/runs/{failed.run_id}/retry")
-        assert (status, said["detail"]) == (409, "Orders#2 is for the same scheduled time, and has not ended")
+        assert status == 409
+        assert said["detail"].startswith("Orders#2 is a newer run for the same scheduled time and has not ended")
 
 
 @pytest.mark.parametrize("is_of_repository", [False, True])

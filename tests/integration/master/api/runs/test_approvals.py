@@ -346,6 +346,7 @@ async def test_approver_who_only_retried_is_told_who_should_retry_instead(api: A
         remedy = (await waiting(api, latest))["explanation"]["remedies"][0]["remedy"]
         assert remedy["code"] == "retry_as_other_user"
         assert (remedy["approver"], remedy["retrier"], remedy["run_id"]) == ("ada", "bob", original)
+    await api.call("POST", f"/api/v1/runs/{latest}/cancel")  # as the remedy says
     advised = await retry(bob, original)
     assert (await waiting(api, advised))["explanation"]["who"] == "ada can approve."
     assert (await decide(ada, advised))[0] == 200

@@ -317,8 +317,8 @@ class Runner:
         with suppress(ExecutionError):  # best effort: the result `lost` does not promise that the processes are gone
             await self._kill()
         result = results.failed(FailureClass.LOST, reason)
-        lost = masked(Finished(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, result=result), self._masks)
-        lost = replace(lost, has_unknown_steps=self._may_hide_effects(result))
+        end = Finished(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, result=result)
+        lost = masked(replace(end, has_unknown_steps=self._may_hide_effects(result)), self._masks)
         is_unreported = self.finished is None and not self.is_abandoned
         try:
             if is_unreported:

@@ -90,7 +90,7 @@ OF_EFFECTS = (
         "unreported-is-unbegun",
         "a step counts as begun only if its start was reported",
         "runs.attempts",
-        "return attempt.has_unknown_steps and ",
+        "return has_unknown_steps and ",
         "return False and ",
     ),
 )

@@ -128,7 +128,7 @@ def test_the_tasks_of_a_deployment_with_several_rules_still_exclude_each_other()
     ],
 )
 def test_a_gitlab_job_is_repeated_only_for_the_causes_of_its_source(retry: str, causes: set[str]) -> None:
-    draft = draft_of(f"stages: [test]\nplain: {{script: [x]}}\nflaky: {{script: [x], retry: {retry}}}")
+    draft = draft_of(f"image: alpine\nplain: {{script: [x]}}\nflaky: {{script: [x], retry: {retry}}}")
     written = draft["tasks"]["flaky"].get("retry", {"limit": "2", "on": []})
     assert (draft["retry"], draft["tasks"]["plain"].get("retry")) == ("0", None)
     assert (written["limit"], set(written["on"])) == ("2", causes)

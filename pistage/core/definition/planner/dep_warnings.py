@@ -114,8 +114,7 @@ class _InlinedTask(Frozen):
         written_retry = self.caller.settings.retry
         caller_retry = written_retry.task if written_retry else self.caller.retry
         if self.caller.retried_once_begun(self.caller.settings) == ():  # a failed step does not repeat the task
-            kept = {kind: most for kind, most in caller_retry.limits.items() if kind not in RETRIED_DEFAULT}
-            caller_retry = Retry(limits=kept)
+            caller_retry = Retry(limits={**caller_retry.limits, **dict.fromkeys(RETRIED_DEFAULT, 0)})
         changes = [*self._changed_retries(caller_retry), *self._changed_timeouts(), *self._ignored_keys()]
         action_tasks = self.action.groups
         if len(action_tasks) > 1:

@@ -127,7 +127,6 @@ class _EndedAttempt(Frozen):
     result: Result
     cancel_reason: str | None  # None unless the task was cancelled
     failures: dict[str, int]  # the task's failed attempts by failure class; `_retry_if_allowed` adds this one
-    has_unknown_steps: bool  # as in `Finished`
 
 
 def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
@@ -191,14 +190,7 @@ def end(
         task_results.note_attempt(tx, key, result.state, observed)
     _store_result(tx, attempt_id, result, at or tx.at)
     failures = json.loads(row.failures)
-    attempt = _EndedAttempt(
-        id=attempt_id,
-        key=key,
-        result=result,
-        cancel_reason=cancel_reason,
-        failures=failures,
-        has_unknown_steps=has_unknown_steps,
-    )
+    attempt = _EndedAttempt(id=attempt_id, key=key, result=result, cancel_reason=cancel_reason, failures=failures)
 
     if row.volume_loss and _fails_for_volumes(tx, key, result, is_fatal=bool(row.fatal_volume_loss)):
         states.end_task(tx, key, State(row.state), State.FAILED, Reason.load(row.volume_loss))
@@ -224,7 +216,7 @@ def end(
         # The provider stayed down until the deadline, so the task fails without a retry.
         cause = _reason_of(tx, attempt)
         timeout_reason = ReasonCode.PROVIDER_TIMEOUT.of(timeout_s=provider_wait_ms / 1000, cause=cause)
-    elif _retry_if_allowed(tx, attempt):
+    elif _retry_if_allowed(tx, attempt, has_unknown_steps=has_unknown_steps):
         return  # outcome 5
 
     _store_for_later_tasks(tx, attempt, row, outputs, observed)
@@ -390,7 +382,7 @@ def _wait_for_provider(tx: Transaction, attempt: _EndedAttempt, deadline: int, t
     queued_tasks.announce(tx, *attempt.key.id)
 
 
-def _retry_if_allowed(tx: Transaction, attempt: _EndedAttempt) -> bool:
+def _retry_if_allowed(tx: Transaction, attempt: _EndedAttempt, *, has_unknown_steps: bool) -> bool:
     """Count an attempt's failure, and retry its task if it has retries left. Return whether it is retried."""
     key = attempt.key
     failure = attempt.result.failure
@@ -398,7 +390,8 @@ def _retry_if_allowed(tx: Transaction, attempt: _EndedAttempt) -> bool:
         return False
     attempt.failures[failure] = attempt.failures.get(failure, 0) + 1
     task = _load_task(tx.db, key)
-    may_have_effects = task is not None and task.limits_repeats and _may_have_begun(tx.db, attempt)
+    limits_repeats = task is not None and task.limits_repeats
+    may_have_effects = limits_repeats and _may_have_begun(tx.db, attempt.id, has_unknown_steps=has_unknown_steps)
     # A lost attempt that may have changed an environment pauses that environment.
     is_lost = attempt.result.state is State.LOST
     has_paused_environment = is_lost and pauses.note_loss(tx, attempt.id, may_have_begun=may_have_effects)
@@ -419,10 +412,10 @@ def _retry_if_allowed(tx: Transaction, attempt: _EndedAttempt) -> bool:
     return True
 
 
-def _may_have_begun(db: sqlite3.Connection, attempt: _EndedAttempt) -> bool:
-    if begun_steps.has_reported_step(db, attempt.id):
+def _may_have_begun(db: sqlite3.Connection, attempt_id: str, *, has_unknown_steps: bool) -> bool:
+    if begun_steps.has_reported_step(db, attempt_id):
         return True
-    return attempt.has_unknown_steps and begun_steps.was_free_to_begin(db, attempt.id)
+    return has_unknown_steps and begun_steps.was_free_to_begin(db, attempt_id)
 
 
 def _queue_again(

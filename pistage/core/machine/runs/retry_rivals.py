@@ -25,7 +25,7 @@ def _is_rollback_sql(run_id: str) -> str:
 _UNFINISHED_RETRY: Final = f"""
 WITH RECURSIVE tried (start, id) AS (
   SELECT ?1, ?1
-  UNION SELECT other.id, other.id FROM run AS own CROSS JOIN run AS other
+  UNION SELECT other.id, other.id FROM run AS own CROSS JOIN run AS other INDEXED BY run_by_name_and_state
   WHERE own.id = ?1 AND (other.project, other.name) = (own.project, own.name)
     AND other.state IN ('pending', 'queued', 'running') AND other.retry_of IS NOT NULL
   UNION SELECT start, retry_of FROM tried CROSS JOIN run USING (id)
@@ -41,6 +41,7 @@ _SCHEDULE_ID: Final = "IIF(json_valid(run.plan), json_extract(run.plan, '$.sched
 #
 # - `lineage` has the run ?1, the runs that it retries, and the runs upstream of these. `occurrence` is their time.
 # - `later` adds the later runs of the same schedule for that time, and all retries of these and of the lineage.
+#   The unary `+` keeps SQLite from choosing the index on `number`.
 # - The first SELECT picks from `later`. The second finds the time's result if its run was removed or has another name.
 _NEWER_RUN: Final = f"""
 WITH RECURSIVE lineage (id) AS (
@@ -54,7 +55,7 @@ later (id) AS (
   SELECT id FROM lineage
   UNION SELECT run.id FROM occurrence CROSS JOIN run
   WHERE (run.project, run.name) = (occurrence.project, occurrence.name) AND {_AT} = occurrence.at
-    AND {_SCHEDULE_ID} = occurrence.schedule_id AND run.number > (SELECT number FROM run WHERE id = first_id)
+    AND {_SCHEDULE_ID} = occurrence.schedule_id AND +run.number > (SELECT number FROM run WHERE id = first_id)
   UNION SELECT run.id FROM occurrence CROSS JOIN later CROSS JOIN run AS retried USING (id) CROSS JOIN run
   WHERE (run.project, run.name) = (retried.project, retried.name) AND {_AT} = occurrence.at
     AND run.retry_of = retried.id),

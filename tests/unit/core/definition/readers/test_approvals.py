@@ -12,6 +12,7 @@ from pistage.core import limits
 from pistage.core.commands import SubmitRun, versions
 from pistage.core.definition import lint_pipeline
 from pistage.core.definition.readers.approvals import checked_inputs, declared_inputs
+from pistage.core.field_versions import without_rules
 from pistage.core.notices import End, Notify
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.runtime_expressions import LateKind
@@ -109,7 +110,7 @@ def test_number_of_approvals_per_run_is_limited() -> None:
 
 @pytest.mark.parametrize("key", ["approve: true", "notify: {to: chat, on: approval}"])
 def test_approvals_are_rejected_with_older_masters(key: str) -> None:
-    command = SubmitRun(run_id="r", project="default", owner="o", plan=plan_of(ONE + key), source="")
+    command = SubmitRun(run_id="r", project="default", owner="o", plan=without_rules(plan_of(ONE + key)), source="")
     assert versions.version_of(command) == 4
     assert [one.code for one in lint_pipeline(ONE + key, actions=None, knows_approvals=False).errors] == ["not-yet"]
 

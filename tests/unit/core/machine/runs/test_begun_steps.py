@@ -8,14 +8,13 @@ from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.core.features import Feature
 from pistage.core.field_versions import without_rules
-from pistage.core.model import Result, State
+from pistage.core.model import AgentInfo, Capacity, Result, State
 from pistage.core.plans.plan import FailureClass, Plan
 from pistage.core.plans.service_steps import service_step
 from pistage.master.state.queries.repositories import environment_queries
 from tests.support.core.definition.documents import plan_of, planned
 from tests.support.core.machine.cluster import FAILED
 from tests.support.core.machine.deployments import DeployingCluster, finish, roll_back, start
-from tests.support.master.fakes import an_info
 
 ACTIONS = {
     "Pay": "name: Pay\nimage: busybox\neffects: true\nrun: pay",
@@ -118,7 +117,9 @@ async def test_a_step_that_may_have_begun_unreported_is_not_repeated(
     shop = DeployingCluster()
     if is_older_agent:
         features = tuple(one for one in Feature if one is not Feature.RELEASE_0_8)
-        await shop.propose(c.RegisterAgent(info=an_info("a1", "i1", features=features)))
+        room = Capacity(cpus_milli=1_000, memory_bytes=1 << 30)
+        info = AgentInfo(id="a1", name="a1", incarnation="i1", version="0.7.0", runtimes=("docker",), capacity=room)
+        await shop.propose(c.RegisterAgent(info=replace(info, features=features)))
     name = await begin(shop, plan_with(text))
     fence = int(str(shop.assign(name).value["fence"]))
     if is_accepted:

@@ -26,7 +26,7 @@ from pistage.core.definition.planner.task_builder import TaskBuilder
 from pistage.core.definition.readers.concurrency import written_group_of
 from pistage.core.definition.source.parsing import Definition, TaskSource
 from pistage.core.definition.templates.template import is_template
-from pistage.core.plans.plan import FailureClass, Retry, Task
+from pistage.core.plans.plan import RETRIED_DEFAULT, FailureClass, Retry, Task
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Frozen, Mutable, field
 
@@ -119,6 +119,8 @@ class _InlinedTask(Frozen):
         """Return everything that works differently because of `dep`."""
         written_retry = self.caller.settings.retry
         caller_retry = written_retry.task if written_retry else self.caller.retry
+        if self.caller.retried_once_begun(self.caller.settings) == ():  # a failed step does not repeat the task
+            caller_retry = Retry(limits={**caller_retry.limits, **dict.fromkeys(RETRIED_DEFAULT, 0)})
         changes = [*self._changed_retries(caller_retry), *self._changed_timeouts(), *self._ignored_keys()]
         changes += self._dropped_limit()
         action_tasks = self.action.groups

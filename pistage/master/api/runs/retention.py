@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import cast
 
 from aiohttp import web
@@ -28,12 +29,15 @@ from pistage.master.web.permissions import Permission
 _EXPECTED = '{"age_s": seconds or null, "bytes_max": bytes or null, "runs_max": number of runs or null}'
 
 
-class RetentionHandlers(ClientHandlers, kw_only=False):
+class RetentionHandlers(ClientHandlers, kw_only=False, dict=True):
     """The routes under /api/v1/retention, and the routes that pin, unpin and delete runs."""
 
     retention: OutputRetention  # deletes old logs in the background
     cleanup: Cleanup  # removes old runs from the state, according to the `history_*` limits
     why_waiting: runs.WhyWaiting
+
+    def __post_init__(self) -> None:
+        self._change_lock = asyncio.Lock()  # held from reading a policy until the change is stored
 
     @Route("GET", "/api/v1/retention", Permission.VIEWER, By.READ, answers={200: PageOf(Retention)})
     @summary("""List the retention settings of all pipelines ("*") and of single ones, with how many bytes of logs
@@ -66,13 +70,12 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         name = _name_in(request)
         sent = await bodies.read(request, RetentionBody, expected=_EXPECTED)
-        async with self.replica.reader.snapshot() as snapshot:
-            settings = await retention_queries.retention_settings(snapshot)
-            current_bounds = settings.of((project, name))
-        command = PutRetention(
-            project=project, name=name, retention=sent.bounds(current_bounds), create_key=create_key_of(request)
-        )
-        await self.replica.propose(command)
+        async with self._change_lock:
+            async with self.replica.reader.snapshot() as snapshot:
+                settings = await retention_queries.retention_settings(snapshot)
+            bounds = sent.bounds(settings.of((project, name)))
+            command = PutRetention(project=project, name=name, retention=bounds, create_key=create_key_of(request))
+            await self.replica.propose(command)
         self.retention.wake()
         self.cleanup.wake()
         async with self.replica.reader.snapshot() as snapshot:

@@ -132,6 +132,13 @@ async def test_a_queue_and_a_retention_policy_keep_omitted_limits(api: Api) -> N
     assert (shown["age_s"], shown["runs_max"], shown["bytes_max"]) == (None, 7, 10**9)
 
 
+async def test_simultaneous_changes_of_a_retention_policy_all_stay(api: Api) -> None:
+    limits = {"age_s": None, "runs_max": 7, "bytes_max": 10**9}
+    await asyncio.gather(*(put(api, "retention/*", {key: limit}) for key, limit in limits.items()))
+    shown = await put(api, "retention/*", {})
+    assert {key: shown[key] for key in limits} == limits
+
+
 async def test_a_registry_login_keeps_its_use_by_untrusted_runs(api: Api) -> None:
     login = {"username": "bot", "password": "a password"}
     changes = ({}, {"untrusted": True}, {}, {"untrusted": False})

@@ -45,7 +45,12 @@ class RemotePreview(Frozen):
     @property
     def is_idle(self) -> bool:
         """Return whether the file needs no run: it would do nothing, and only because it is a remote run."""
-        return self.must_run_steps and not self.is_refused and not any(map(_may_act, self.tasks))
+        return self.must_run_steps and not self.has_work
+
+    @property
+    def has_work(self) -> bool:
+        """Return whether a run of the file would do anything, if only to fail."""
+        return self.is_refused or any(map(_may_act, self.tasks))
 
     @property
     def idle_reason(self) -> str:

@@ -40,6 +40,7 @@ lazy from pistage.cli.commands.triggers import afters, schedules
 lazy from pistage.cli.foreground import follow_or_detach
 lazy from pistage.cli.local.working_tree import body_of, with_name
 lazy from pistage.cli.process.diagnostics import start_logging
+lazy from pistage.cli.remote_previews import RemotePreview
 lazy from pistage.cli.screen.trigger_changes import print_changes
 lazy from pistage.cli.working_tree_runs import check_reproduction, chosen_files, print_failed_files
 lazy from pistage.core.definition import lint_pipeline
@@ -281,7 +282,7 @@ async def _run_tree_locally(
         open_tree(agent_dir, top)
         bodies = {file: body_of(with_name(commit, agent_dir)) | option_keys for file, commit in files.commits.items()}
         if len(bodies) > 1 or must_ask:
-            await _check_all_plans(connection.client, bodies, must_ask=must_ask)
+            bodies = await _check_all_plans(connection.client, bodies, must_ask=must_ask)
         for file, body in bodies.items():
             with pipeline_files.naming_file_in_errors(file):
                 run = await connection.client.submit_run(body)
@@ -299,13 +300,30 @@ async def _run_tree_locally(
     return code
 
 
-async def _check_all_plans(client: Client, bodies: Mapping[str, dict[str, Any]], *, must_ask: bool) -> None:
-    """Plan the request of each file, so that an error or a declined confirmation comes before any run starts."""
+async def _check_all_plans(
+    client: Client, bodies: dict[str, dict[str, Any]], *, must_ask: bool
+) -> dict[str, dict[str, Any]]:
+    """Plan the request of each file, so that an error or a declined confirmation comes before any run starts.
+
+    Return the requests to submit. A file that only deploys gets no run if another file has work, as in a remote run.
+    """
+    reasons = {}
+    has_work = False
     for file, body in bodies.items():
         with pipeline_files.naming_file_in_errors(file):
             planned = await client.plan(body)
         if must_ask:
             confirm_effects(planned["plan"])
+        preview = RemotePreview.of(planned["plan"])
+        has_work |= preview.has_work
+        codes = {finding["code"] for finding in planned["findings"]}
+        if "withheld" in codes and "no-secret" not in codes and not preview.has_work:
+            reasons[file] = preview.idle_reason
+    if not has_work:
+        return bodies
+    for file, reason in reasons.items():
+        stdio.print_message(terminal.one_line(f"skipped {file}: {reason}"))
+    return {file: body for file, body in bodies.items() if file not in reasons}
 
 
 # --- other files, and actions ------------------------------------------------------------------------------------

@@ -30,7 +30,9 @@ def skip_deployments(planned: PlanningResult) -> PlanningResult:
     # If C needs B, B needs A, and B is skipped, then C must still wait for A.
     plan = replace(plan, tasks=with_needs_past_skipped(tasks))
     refuse_skipped_choices(plan)
-    return replace(planned, plan=plan, findings=(*planned.findings, *findings), has_external_skips=True)
+    # A run that is left without steps fails, unless `changed` has found that the edit needs no test.
+    has_skips = planned.has_external_skips or not planned.has_unchanged_tasks
+    return replace(planned, plan=plan, findings=(*planned.findings, *findings), has_external_skips=has_skips)
 
 
 def _deploys(task: Task) -> bool:

@@ -111,3 +111,13 @@ async def test_a_working_tree_deploys_only_after_confirmation(tmp_path: Path) ->
     assert "deploys only with --yes" in said
     assert "shipped 2" not in said
     assert "shipped 2" in await call(tmp_path, tree.directory, "run", "--runtime", "host", "--yes")
+
+
+async def test_a_file_that_only_deploys_fails_only_if_no_other_file_has_work(tmp_path: Path) -> None:
+    ship = "on: push\ntasks:\n  ship: {deploys: live, run: 'true'}\n"
+    (tree := WorkingTree(tmp_path / "tree")).commit({".pistage/cd.yaml": ship})
+    assert "only with --yes" in await call(tmp_path, tree.directory, "run", "--runtime", "host", code=1)
+    tree.commit({".pistage/ci.yaml": "on: push\nrun: echo tested $((1+1))\n"})
+    said = await call(tmp_path, tree.directory, "run", "--runtime", "host")
+    assert "skipped .pistage/cd.yaml" in said
+    assert "tested 2" in said

@@ -42,3 +42,9 @@ def test_selecting_a_task_confirms_no_deployment(name: str) -> None:
     whole = planned(RELEASE)
     with pytest.raises(PistageError, match="--yes"):
         skip_deployments(replace(whole, plan=with_only(whole.plan, [name])))
+
+
+@pytest.mark.parametrize("has_unchanged_tasks", [False, True])
+def test_a_skipped_deployment_fails_no_run_of_an_edit_that_needs_no_test(has_unchanged_tasks: bool) -> None:
+    result = skip_deployments(replace(planned(RELEASE), has_unchanged_tasks=has_unchanged_tasks))
+    assert result.has_external_skips is not has_unchanged_tasks

@@ -50,11 +50,27 @@ export function askRule(frame, known, suggested = {}) {
       if (other.scope === rule.repositories[0]) return frame.miss(new Error(inText`${other.scope} has its own ${name}: edit the rule there`))
     }
     const saved = await frame.act(inText`Saved the rule of ${name}`, 'PUT', `/environments/${encodeURIComponent(name)}`,
-      { ...rule, shared: isShared === wasShared ? null : isShared }, selector, createIf(!known))
+      { ...(known ? changesOf(known, rule) : rule), shared: isShared === wasShared ? null : isShared }, selector, createIf(!known))
     if (!saved) return
     dialog.close()
     showWarnings('The rule is saved', saved.warnings?.map(warningText), () => {
       if (saved.scope !== known?.scope) go(address(['environments', name], { repository: saved.scope }))
     })
   })
+}
+
+/**
+ * Return the lists of `rule` that the user has edited, so that saving undoes no change that someone else has made since.
+ * @param {import('../pages/environment.js').Environment} known @param {Record<string, string[]>} rule
+ */
+function changesOf(known, rule) {
+  if (!rule.repositories.length) return rule // the master then refuses lists that are left, instead of removing them
+  /** @type {Record<string, string[] | undefined>} */
+  const stored = { ...known.rule, approved_by: known.approved_by }
+  const isEdited = (/** @type {string} */ key) => rule[key].join('\n') !== (stored[key] ?? []).join('\n')
+  return {
+    ...((isEdited('repositories') || known.removed_repositories?.length) && { repositories: rule.repositories }),
+    ...((isEdited('branches') || isEdited('tags')) && { branches: rule.branches, tags: rule.tags }), // they are one list
+    ...(isEdited('approved_by') && { approved_by: rule.approved_by }),
+  }
 }

@@ -51,17 +51,19 @@ const READERS = {
 }
 
 /**
- * Build the request body, without the secret. The form cannot express every setting exactly, so an unedited field sends
- * the stored setting. Throws a `Problem` if a field is invalid.
+ * Build the request body, without the secret. An unedited setting is omitted: the form cannot express every one exactly,
+ * and someone else may have changed it. Throws a `Problem` if a field is invalid.
  * @param {Texts} texts @param {{webhook: Webhook, source: Source}?} before
  */
 export function bodyOf(texts, before) {
   const old = before && textsOf(before.webhook, before.source)
-  const stored = /** @type {Record<string, unknown> | undefined} */ (before?.webhook)
-  const read = (/** @type {string} */ key) => (texts[key] && texts[key] === old?.[key] ? stored?.[key] : READERS[key](texts[key]))
+  const isEdited = (/** @type {string} */ key) => texts[key] !== old?.[key]
+  const read = (/** @type {string} */ key) => (isEdited(key) ? READERS[key](texts[key]) ?? null : undefined)
+  const untrusted = () => ({ all: true, none: false, forks: FORKS })[texts.trust] ?? READERS.untrusted(texts.untrusted)
   return {
-    [texts.runs]: texts[texts.runs], with: texts.with, inputs: read('inputs'), events: read('events'), when: read('when'), changes: read('changes'),
-    untrusted: { all: true, none: false, forks: FORKS }[texts.trust] ?? read('untrusted'), window_s: read('window_s') ?? null,
+    [texts.runs]: texts[texts.runs], with: isEdited('with') ? texts.with : undefined,
+    inputs: read('inputs'), events: read('events'), when: read('when'), changes: read('changes'), window_s: read('window_s'),
+    untrusted: isEdited('trust') || isEdited('untrusted') ? untrusted() : undefined,
   }
 }
 

@@ -222,11 +222,14 @@ async def test_admin_edits_rules_and_removes_a_repository(browser: Browser, tmp_
         await expect(page.get_by_role("alert")).to_contain_text("does not allow 'shop/prices'")
         rule = {"repositories": ["shop/prices"], "branches": ["main", "fix/*"], "tags": ["v*"]}
         assert await stored() == [("shop/prices", rule, ["role:admin"])]
+        await api.call(
+            "PUT", "/api/v1/environments/eu%2Flive", json={"approved_by": ["role:editor"]}
+        )  # by another admin
         await dialog.get_by_role("checkbox").check()
         await save(Repositories="shop/prices")
         await page.wait_for_url(lambda url: "prices" not in url)
         await expect(current).to_contain_text("the whole project")
-        assert await stored() == [("", rule, ["role:admin"])]
+        assert await stored() == [("", rule, ["role:editor"])]
         await page.reload()
         await page.get_by_role("button", name="Edit rule").click()
         await save(Repositories="", Branches="", Tags="", Approvers="")

@@ -115,6 +115,18 @@ async def test_new_repositories_get_the_patterns_settings_and_removed_ones_stay_
     assert "shop/late" not in await names(api)
 
 
+async def test_following_a_pattern_again_keeps_its_omitted_settings(api, forge) -> None:
+    guards = ("--forks", "ignore", "--untrusted-branch", "bots/*", "--poll", "1h")
+    assert (await repo(api, "add", "git/shop/*", "--follow", *guards))[0] == 0
+    assert (await repo(api, "add", "git/shop/*", "--follow", "--forks", "approve", "--unset", "poll"))[0] == 0
+    await forge.add_repository("shop/new")
+    await after_a_round(api, forge)
+    for path in ("shop/new", "shop/prices"):
+        _, shown = await api.call("GET", route_of(path))
+        assert (shown["forks"], shown["untrusted_branches"]) == ("approve", ["bots/*"])
+        assert len(forge.repositories[path].hooks) == 1
+
+
 async def test_following_needs_the_same_owner_and_a_current_administrator(api, forge) -> None:
     ada = await a_user(api, "ada", is_operator=True)
     await api.call("PUT", "/api/v1/users/bot", json={"kind": "service", "is_operator": True})

@@ -7,6 +7,7 @@ from pistage.core import commands as c
 from tests.support.forges.github import FakeGitHub, body_of_app, refusal
 from tests.support.forges.organizations import GitHubOrganizations, GitLabGroups
 from tests.support.forges.servers import a_forge, a_master_of, add_repository
+from tests.support.forges.site import READER
 from tests.support.master.users import a_user, propose
 
 FORGE = "/api/v1/forges/git"
@@ -27,6 +28,17 @@ async def test_one_repository_with_another_id_refuses_a_move(tmp_path, path) -> 
         assert (await api.call("PUT", FORGE, json=moved(forge.body)))[1]["detail"].endswith(f"such as {path}")
         del forge.repositories[path]
         assert (await api.call("PUT", FORGE, json=moved(forge.body)))[0] == 200
+
+
+@pytest.mark.parametrize("clone_token", [READER, ""])
+async def test_a_move_must_name_or_remove_the_stored_clone_token(tmp_path, clone_token) -> None:
+    async with a_forge(FakeGitHub, tmp_path / "forge") as forge, a_master_of(forge, tmp_path) as api:
+        await api.call("PUT", FORGE, json=forge.body | {"clone_token": READER})
+        status, answer = await api.call("PUT", FORGE, json=moved(forge.body))
+        assert (status, answer["detail"]) == (409, "the stored clone token is not sent to a new address")
+        assert (await api.call("PUT", FORGE, json=moved(forge.body | {"clone_token": clone_token})))[0] == 200
+        [stored] = (await api.call("GET", "/api/v1/forges"))[1]["items"]
+        assert stored["has_clone_token"] is bool(clone_token)
 
 
 @pytest.mark.parametrize("kind", ["token", "app", "gitlab"])

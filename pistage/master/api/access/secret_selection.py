@@ -81,6 +81,8 @@ async def refuse_loss(replica: Replica, project: str, values: SecretValues, key:
         requested = await secret_queries.environments(snapshot, project, body.environments or ())
     repositories = [one.name for one in stored if one.id in rule.repository_ids]
     environments = [row for row in bound if row["identity"] in rule.environment_ids]
+    if body.repositories and body.environments is None:  # the environments stay, so their owners must be among them
+        values.refuse_move(_repositories_of(environments), body.repositories, "--repo")
     if not (body.value or body.source):
         values.refuse_move(repositories, body.repositories or (), "--repo")
         selected = [row for row in requested if not body.repositories or row["scope"] in {SHARED, *body.repositories}]
@@ -88,8 +90,6 @@ async def refuse_loss(replica: Replica, project: str, values: SecretValues, key:
         return
     if repositories and body.repositories:
         values.refuse_if_shared(key, body.repositories)
-    elif body.repositories and body.environments is None:
-        values.refuse_move(_repositories_of(environments), body.repositories, "--repo")
     elif not rule.environments and body.repositories is None:
         values.refuse_move(repositories, _repositories_of(requested), "--repo")
 

@@ -324,6 +324,14 @@ async def test_moving_a_value_to_another_environment_is_refused(tmp_path: Path) 
         assert await status_of(ci.api, "PUT", environments=["staging"]) == 200
 
 
+async def test_another_repository_cannot_take_the_value_of_an_environment(tmp_path: Path) -> None:
+    async with a_production(tmp_path, DEPLOYS) as ci:
+        await a_repository(ci.api, "shop/other")
+        assert await status_of(ci.api, "PUT", repositories=["shop/other"]) == 409
+        assert await status_of(ci.api, "PUT", repositories=["shop/other"], value="another value") == 409
+        assert await status_of(ci.api, "PUT", repositories=[PATH]) == 200
+
+
 async def test_a_rollback_without_its_secret_is_refused_before_it_pauses_the_environment(tmp_path: Path) -> None:
     async with a_production(tmp_path, DEPLOYS + KEY) as ci:
         assert [await ci.deploy(), await ci.deploy()] == [VALUE, VALUE]

@@ -194,7 +194,7 @@ class Finished(Tagged, tag="finished"):
     # Set if the masters refused to give the attempt its secrets, and said how to fix that. It holds the refusal and its
     # remedy, encoded by `reasons.problem_text`.
     problem: Annotated[str, Meta(max_length=PROBLEM_CHARS_MAX), Since(8)] = ""
-    # The attempt is lost, and so is the record of its steps. One may have begun without being reported.
+    # The attempt is lost, and a step may have begun without being reported.
     has_unknown_steps: Annotated[bool, Since(9)] = False
     phases: Annotated[ReportedPhases, Since(6)] = ()
     share: Annotated[ShareReport | None, Since(6)] = None  # set for a job with `split` whose reports were read

@@ -70,6 +70,8 @@ class CommandRunner:
             must_remove_secrets = False
             raise
         finally:
+            if command.launch.has_begun and active.step.id not in self._progress.started:
+                self._progress.has_unconfirmed_start = True
             if must_remove_secrets:
                 with suppress(ExecutionError):  # the files were in the memory of a container that is gone
                     await self._executor.forget_secrets(self._assign.task.context_of(active.step), command)

@@ -266,8 +266,7 @@ class Runner:
             provider_wait_ms=self._provider_wait_ms,
             problem=self._secrets.problem,
             is_returned=self._returns_to_queue(result),
-            # An earlier agent process may have started a step without recording it.
-            has_unknown_steps=self._entry.is_inherited and self._may_hide_effects(result),
+            has_unknown_steps=self._steps.may_have_begun_unreported and self._may_hide_effects(result),
         )
         await self._report(finished)
         # Mask the reason here. It may be truncated in the middle of a secret, which the log filter cannot know.

@@ -155,6 +155,11 @@ class StepRunner:
         """Return whether stopping the attempt has had no effect: every step ran or was skipped as it would anyway."""
         return self._progress.was_untouched
 
+    @property
+    def may_have_begun_unreported(self) -> bool:
+        """Return whether a runtime or an earlier agent process may have started a step that is not recorded."""
+        return self._progress.has_unconfirmed_start or self._entry.is_inherited
+
     def note_stop(self) -> Stop:
         """Save and return the request to stop the attempt, once it has affected a step's result."""
         return self._progress.note_stop()

@@ -34,6 +34,7 @@ class StepProgress:
         self.resumed = frozenset(self.started)
         #: The steps that an earlier agent process has finished, by id.
         self.finished = {event.step: event for event in entry.events if isinstance(event, StepFinished)}
+        self.has_unconfirmed_start = False  # a runtime may have started a step, but has not confirmed it
         self.failures: list[tuple[Step, Result]] = []
         self.was_untouched = entry.read(_STOP) is None  # no request to stop has affected a step's result
 

@@ -5,6 +5,7 @@ recall, for example while the attempt waits for a Kubernetes node.
 """
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -69,3 +70,19 @@ async def test_refused_attempt_is_not_handed_back_if_a_step_may_have_run(attempt
     runner._entry.is_inherited = is_inherited
     await runner.run()
     assert (runner.finished.result.failure, runner.finished.is_returned) == (second or "refused", is_returned)
+
+
+@pytest.mark.parametrize("is_launched", [True, False])
+async def test_start_that_the_runtime_never_confirmed_may_have_had_effects(tmp_path, is_launched):
+    async def start(context, command):
+        if is_launched:
+            command.launch.begin()
+        raise ExecutionError(FailureClass.LOST, "the engine became unreachable")
+
+    attempt = Attempt(tmp_path, replace(task(script("pay")), retried_once_begun=()))
+    await attempt.begin()
+    attempt.machine.start = start
+    runner = attempt.taken_up()
+    runner._entry.is_inherited = False
+    await runner.run()
+    assert (runner.finished.result.state, runner.finished.has_unknown_steps) == (State.LOST, is_launched)

@@ -5,7 +5,7 @@ takes effect, which is enough if only the agent process is killed. To survive a 
 flushed to disk. The agent flushes only where it could not recover from a lost record, for example:
 
 - before it creates anything for a new assignment;
-- before it starts a command in a container that also runs other commands;
+- before it starts a command in a container that also runs other commands, or of a task that must not be repeated;
 - before it removes the container of a finished step.
 
 A power failure may lose the other records, but the agent can recover without them. It finds a container by its name,

@@ -80,12 +80,13 @@ from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_for
 from pistage.background import all_of
 from pistage.core.phases import Phase
 from pistage.core.plans.env_files import ENV
-from pistage.core.plans.plan import Context, Service, Step
+from pistage.core.plans.plan import Context, FailureClass, Service, Step
 from pistage.core.plans.users import is_root
 from pistage.value import replace
 from pistage.wire import Assign
 
 _PORTS_FORWARDED = "forwards:"  # prefix of the journal key that marks a context whose service ports are forwarded
+_STARTING = "starts:"  # prefix of the journal key that marks a context whose main process may have started
 #: The directory of $PISTAGE_SUMMARY in a single-command container. It is the root directory, which already exists,
 #: because creating a directory would delay every start.
 _SINGLE_COMMAND_SUMMARIES = "/"
@@ -295,6 +296,8 @@ class DockerExecutor(ContainerFactory):
         if command.is_resumed:
             self._created.add(name)
             return await self._found(name, command)
+        if self._notes.is_inherited and self._notes.read(_STARTING + context.id):
+            await self._refuse_second_start(name)
         image = await self._image_of(context)
         spec = self._main_process_spec(context, command, image)
         runs_as_root = _runs_as_root(command, image)
@@ -307,6 +310,14 @@ class DockerExecutor(ContainerFactory):
         self._resources.has_init = False
         await self._engine.remove(name)
         return await self._shared_container(context).start(command)
+
+    async def _refuse_second_start(self, name: str) -> None:
+        """Raise ExecutionError (`lost`) if the engine cannot tell whether the container `name` has been started."""
+        inspected = await self._engine.inspect(name)
+        if inspected is None:
+            raise removed_externally()
+        if inspected["State"]["Status"] == "created" and not self._notes.is_of_this_boot:
+            raise ExecutionError(FailureClass.LOST, "the machine was restarted while the step was starting")
 
     def _main_process_spec(self, context: Context, command: StepCommand, image: dict[str, Any]) -> policy.ContainerSpec:
         """Describe a single-command container that runs `command`."""
@@ -348,6 +359,9 @@ class DockerExecutor(ContainerFactory):
             archives.append(supervisor.archive(self._engine.architecture))
         if archives:  # in one request, because the engine starts a process for each
             await self._engine.unpack(container, without_padding(*archives))
+        if self._task.limits_repeats:  # a power failure could erase both the step's event and the engine's record
+            self._notes.write(_STARTING + context.id, True)
+            await self._notes.flush()
         log = self._log_of(container, command)
         check = partial(check_workspace_mount, self._notes)
         return await retry_during_shortage(lambda: MainProcess.start(self._engine, log, command.launch, check))

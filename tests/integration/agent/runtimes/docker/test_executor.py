@@ -14,7 +14,7 @@ import pytest
 
 from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import Journal
-from pistage.agent.runtimes.common.contract import ExecutionError, Exit
+from pistage.agent.runtimes.common.contract import ExecutionError, Exit, StepCommand
 from pistage.agent.runtimes.docker.engine import resource_exhaustion
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
@@ -143,6 +143,36 @@ async def test_step_can_finish_while_its_executor_is_closing(tmp_path: Path) -> 
             engine.may["remove"].set()
         await place.close()
     assert not engine.containers
+
+
+@pytest.mark.parametrize(
+    ("status", "boot", "starts"), [("created", "first", 2), ("created", "second", 1), (None, "first", 1)]
+)
+async def test_step_that_must_not_be_repeated_starts_again_only_if_the_engine_knows_that_it_never_ran(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: str | None, boot: str, starts: int
+) -> None:
+    async def die_while_starting(*_: object) -> None:
+        started.append(True)
+        raise ExecutionError(FailureClass.LOST, "the power failed")
+
+    async def inspect(name: str) -> dict[str, Any] | None:
+        return None if status is None else {"State": {"Status": status}}
+
+    started: list[bool] = []
+    engine = SlowEngine()
+    monkeypatch.setattr(engine, "inspect", inspect)
+    monkeypatch.setattr("pistage.agent.runtimes.docker.executor.MainProcess.start", die_while_starting)
+    monkeypatch.setattr("pistage.agent.journal.entries.boot_id", lambda: "first")
+    async with resources(tmp_path, engine) as there:
+        entry = await there.journal.begin(an_assign(replace(task(script("pay")), retried_once_begun=())))
+        for _ in range(2):
+            place = DockerExecutor(there.runtime, entry.assign, entry, GpuPool())
+            with pytest.raises(ExecutionError) as caught:
+                await place._start_as_main_process(entry.assign.task.contexts[0], StepCommand(key="1", script="pay"))
+            assert caught.value.failure is FailureClass.LOST
+            entry.is_inherited = True
+            monkeypatch.setattr("pistage.agent.journal.entries.boot_id", lambda: boot)
+    assert len(started) == starts
 
 
 async def test_a_container_created_during_close_is_removed_by_the_next_close(tmp_path: Path) -> None:

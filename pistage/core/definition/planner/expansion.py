@@ -183,6 +183,8 @@ class Expander(Mutable, kw_only=False):
         if use.is_root:
             own = _with_workspace(own, use, group, task)
             task.settings = own
+        elif use.skip_reason is None and own.retry is not None and own.retry.limit == 0:
+            task.has_unrepeatable_action = True
         self.storage_users.add(use, own, task)
         check_meaning(use, group, own, task)  # warns if inlining changes an action's retries, timeouts or other keys
         if not use.is_root and use.caller is not None:

@@ -147,6 +147,7 @@ class TaskBuilder(Mutable, kw_only=False):
     has_docker: bool = False  # the task or one of its actions has `docker: true`
     actions_with_effects: list[str] = field(default_factory=list)  # they change something outside the task
     is_of_file_with_effects: bool = False  # the task's own file, or a file that calls it, has `effects`
+    has_unrepeatable_action: bool = False  # an action that the task uses with `dep` has `retry: 0`
     owns_retry: bool = False  # `retry` is written for this task, and not as a default for all tasks of its file
     todos: list[str] = field(default_factory=list)  # the `todo` notes of the task and of the files that it calls
     checkout: Checkout | None = None
@@ -186,7 +187,7 @@ class TaskBuilder(Mutable, kw_only=False):
         retry = settings.retry
         if retry is not None and retry.limit == 0:
             return ()
-        if not self.has_effects:
+        if not self.has_effects and not self.has_unrepeatable_action:
             return None
         return retry.causes if retry is not None and self.owns_retry else ()
 

@@ -16,7 +16,7 @@ def warnings_of(action: str, tasks: str, head: str = "") -> list[str]:
 @pytest.mark.parametrize(
     ("action", "keys", "warning", "remedy"),
     [
-        (ONE.replace("KEY", "retry: 0"), "", "on top of its 'retry'", "retry: 0"),
+        (ONE.replace("KEY", "retry: 0"), "retry: 1", "on top of its 'retry'", ""),
         (ONE.replace("KEY", "retry: 2"), "", "on top of its 'retry'", "retry: 0"),
         (ONE.replace("KEY", "retry: {limit: 1, on: [failure]}"), "retry: 0", "on top of its 'retry'", None),
         ("tasks: {a: {retry: 2, steps: [run: x, run: y]}}", "retry: 0", "repeats a single step", None),

@@ -532,10 +532,11 @@ def _set_environment(job: GitLabJob, node: Node) -> None:
 #: The causes in `retry.on` for each value of GitLab's `retry:when`.
 _RETRY_CAUSES: Final = {
     "always": ("failure", "oom", "timeout", "lost", "pull"),
-    "script_failure": ("failure", "oom"),
-    "job_execution_timeout": ("timeout",),
-    "stuck_or_timeout_failure": ("lost",),
+    "script_failure": ("failure", "oom", "pull"),
     "runner_system_failure": ("lost", "pull"),
+    **dict.fromkeys(("job_execution_timeout", "server_timeout_running"), ("timeout",)),
+    **dict.fromkeys(("runner_configuration_error", "runner_external_dependency_failure"), ("pull",)),
+    **dict.fromkeys(("runner_interrupted", "no_updates_running", "stuck_or_timeout_failure"), ("lost",)),
     "unknown_failure": ("lost",),
 }
 

@@ -122,7 +122,9 @@ def test_the_tasks_of_a_deployment_with_several_rules_still_exclude_each_other()
     [
         ("0", set()),
         ("2", {"failure", "oom", "timeout", "lost", "pull"}),
-        ("{max: 2, when: script_failure}", {"failure", "oom"}),
+        ("{max: 2, when: script_failure}", {"failure", "oom", "pull"}),
+        ("{max: 2, when: [runner_interrupted, server_timeout_running]}", {"lost", "timeout"}),
+        ("{max: 2, when: [runner_external_dependency_failure, no_updates_running]}", {"pull", "lost"}),
         ("{max: 2, when: [runner_system_failure, job_execution_timeout]}", {"lost", "pull", "timeout"}),
         ("{max: 2, when: api_failure}", set()),
     ],

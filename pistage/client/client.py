@@ -617,7 +617,7 @@ class Client(
         return cast("FleetDemand", await self._transport.fetch_json(request))
 
     async def drain_agent(self, agent_id: str, *, deadline_s: float | None = None) -> Agent:
-        """Stop assigning tasks to an agent. Any still running after `deadline_s` are stopped and retried elsewhere."""
+        """Stop assigning tasks to an agent. Any still running after `deadline_s` are stopped and count as lost."""
         body = {} if deadline_s is None else {"deadline_s": deadline_s}
         return cast("Agent", await self._post(f"/agents/{quoted(agent_id)}/drain", body))
 

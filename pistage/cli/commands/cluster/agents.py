@@ -103,7 +103,7 @@ async def list_demand(client: Client, *, labels: Sequence[str], fmt: str) -> Non
 )
 @click.argument("name", shell_complete=completion.complete_agent)
 @options.duration_option(
-    "--deadline", "deadline_s", "Stop tasks that are still running after this duration, and retry them elsewhere."
+    "--deadline", "deadline_s", "Stop tasks that are still running after this duration, as if their agent were lost."
 )
 @click.option("--wait", "is_waiting", is_flag=True, help="Wait until the agent is idle.")
 @options.duration_option("--timeout", "timeout_s", "With --wait: stop waiting after this time.")
@@ -280,7 +280,7 @@ def make_token(
 
 @agent_verb.command(
     "revoke",
-    help="""Revoke an agent that joined with a join token. Its tasks are retried elsewhere.
+    help="""Revoke an agent that joined with a join token. Its tasks are lost, and may be retried.
 
     The join token becomes invalid. Other agents that joined with it are not affected.
     """,

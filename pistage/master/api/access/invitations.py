@@ -194,7 +194,7 @@ class JoinTokenHandlers(Mutable, kw_only=False):
                 raise PistageError(Code.UNAVAILABLE, "a revoked agent with this id still has tasks assigned")
 
     @Route("POST", "/api/v1/agents/{id}/revoke", Permission.OPERATOR, By.LEADER, answers={200: RevokedAgent})
-    @summary("Revoke an agent that joined with a join token. Its running tasks are retried elsewhere.")
+    @summary("Revoke an agent that joined with a join token. Its running tasks are lost, and may be retried.")
     async def revoke(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             agent_id, name = await _admitted_agent(snapshot, request.match_info["id"])

@@ -63,7 +63,7 @@ class AgentHandlers(Mutable, kw_only=False):
         needs_body=False,
         answers={200: Agent},
     )
-    @summary('Give the agent no new work; after {"deadline_s": n} its running work is stopped and retried elsewhere.')
+    @summary('Give the agent no new work; after {"deadline_s": n} its running work is stopped, and may be retried.')
     async def drain(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, DrainBody, expected='{"deadline_s": seconds}, or nothing')
         until = None if sent.deadline_s is None else wire.now_ms() + round(1000 * sent.deadline_s)

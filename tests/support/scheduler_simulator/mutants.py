@@ -65,7 +65,7 @@ OF_EFFECTS = (
     Mutant(
         "effects-are-retried",
         "a task with effects has the default retries",
-        ((_TASK_BUILDER, "        if not self.has_effects:\n", "        if True:\n"),),
+        ((_TASK_BUILDER, "if not self.has_effects and not self.has_unrepeatable_action:", "if True:"),),
     ),
     Mutant(
         "retry-0-spares-losses",

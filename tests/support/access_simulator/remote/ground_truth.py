@@ -106,6 +106,7 @@ class Started:
     tree: Tree
     is_fresh: bool = False
     is_retry: bool = False
+    original_id: str = ""  # for a retry, the first run in its chain of retries
     was_assigned: bool = False
     has_passed: bool = False
 

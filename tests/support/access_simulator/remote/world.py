@@ -222,6 +222,8 @@ class RemoteWorld(World):
         if run.is_remote and self._rng.random() < 0.4:
             who = scope.user
         await self._executor.finish(one for one in self._executor.held if self._may_block(one.scope, scope))
+        original_id = run.original_id or run.id  # an unfinished retry of it would forbid this one, whoever started it
+        await self._executor.finish(one for one in self._executor.held if one.original_id == original_id)
         is_current = scope.addition == self._additions[scope.project.name, scope.path]
         must_start = run.is_remote and is_current and not scope.user.is_removed
         async with self._executor.without_effect(is_checked=run.is_remote):
@@ -235,7 +237,8 @@ class RemoteWorld(World):
         if run.is_remote and (who is not scope.user or scope.ref):
             scope = replace(scope, ref=f"retry {self.stage.now}")
             self._reached["a retry by another user"] += 1
-        self._executor.note(Started(run_id, run.name, scope, run.tree, is_retry=True))
+        original_id = run.original_id or run.id
+        self._executor.note(Started(run_id, run.name, scope, run.tree, is_retry=True, original_id=original_id))
 
     async def work(self) -> None:
         for run in self._executor.held:

@@ -10,7 +10,7 @@ from pistage.core.definition.document.declaration import KeySpec, Level, Schema,
 from pistage.core.definition.document.fields import check_keys, choice_field, count_field, name_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.plan import Concurrency, Overflow
-from pistage.core.values.nodes import MapNode, Node, ScalarNode
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import replace
 
@@ -45,7 +45,7 @@ def concurrency_schema(level: Level = CONCURRENCY) -> Schema:
     return schemas.any_of(schemas.name(), limit, schemas.mapping(level))
 
 
-def written_group_of(owner: Node) -> str:
+def written_group_of(owner: SourcePosition) -> str:
     """Return the group that the `concurrency` of a file or task names, with its templates, or "" if it names none."""
     node = owner.get("concurrency") if isinstance(owner, MapNode) else None
     group = node.get("group") if isinstance(node, MapNode) else node

@@ -514,7 +514,7 @@ class AgentConfig(_Section):
         Seconds,
         Meta(ge=5, le=LEASE_MAX_S),
         "time without contact to the agent after which a pod stops its steps",
-    ] = 60.0
+    ] = 300.0
     kubernetes_abandon_after: Annotated[
         Seconds,
         Meta(ge=10),

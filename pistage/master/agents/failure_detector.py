@@ -64,9 +64,9 @@ class FailureDetector:
         self._replica = replica
         self._sessions = sessions
         # The configured lease also applies while agents get a shorter one during an upgrade: waiting longer is safe.
+        self._lease_s = lease_s
         self._patience_s = patience_s(lease_s)
         self._silence_max_s = max(limits.SILENCE_MAX_S, _BEATS_MISSED_MIN * heartbeat_s)
-        self._has_first_stage = lease_s > self._silence_max_s  # otherwise the agent is lost soon enough
 
     async def serve(self) -> None:
         """Check the agents and their attempts once a second, until cancelled."""
@@ -108,8 +108,7 @@ class FailureDetector:
         for run_id in overdue_cleanups:
             reason = "it was cancelled, and its cleanup timed out"
             await self._replica.propose(CancelRun(run_id=run_id, owner="", reason=reason, is_final=True))
-        if self._has_first_stage:
-            await self._withdraw_work(up, paused_until)
+        await self._withdraw_work(up, paused_until)
         await self._handle_expired_leases(up, paused_until)
 
     async def _withdraw_work(self, up: Sequence[agent_queries.AgentUp], paused_until: int) -> None:
@@ -117,7 +116,8 @@ class FailureDetector:
 
         If many agents have just become silent, let another master lead while their leases still last.
         """
-        silent = [agent for agent in up if self._sessions.silent_s(agent.agent_id) > self._silence_max_s]
+        staged = filter(self._has_first_stage, up)
+        silent = [agent for agent in staged if self._sessions.silent_s(agent.agent_id) > self._silence_max_s]
         recent = [agent for agent in silent if self._sessions.silent_s(agent.agent_id) <= 2 * self._silence_max_s]
         for agent in silent:
             self._sessions.drop(agent.agent_id)
@@ -129,6 +129,10 @@ class FailureDetector:
             if not self._sessions.is_connected(agent.agent_id):
                 await self._recall_unaccepted(agent)
 
+    def _has_first_stage(self, agent: agent_queries.AgentUp) -> bool:
+        """Return whether the agent's lease outlasts the first stage. Otherwise the agent is lost soon enough."""
+        return max(self._lease_s, agent.lease_s) > self._silence_max_s
+
     async def _recall_unaccepted(self, agent: agent_queries.AgentUp) -> None:
         async with self._replica.reader.snapshot() as snapshot:
             may_recall = await self._may_recall(snapshot, agent)
@@ -137,7 +141,7 @@ class FailureDetector:
             await self._replica.propose(RecallUnaccepted(agent_id=agent.agent_id, epoch=agent.epoch, reason=reason))
 
     async def _may_recall(self, snapshot: Snapshot, agent: agent_queries.AgentUp) -> bool:
-        if not self._has_first_stage or self._replica.command_version < versions.LONG_LEASE_SINCE:
+        if not self._has_first_stage(agent) or self._replica.command_version < versions.LONG_LEASE_SINCE:
             return False
         return await agent_queries.has_recallable_attempts(snapshot, agent)
 

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from pistage import wire
+from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core.commands import Accepted, SetAgentDrain, versions
 from pistage.core.features import Feature
 from pistage.master.agents.failure_detector import patience_s
@@ -175,3 +176,18 @@ async def test_leader_suspects_itself_long_before_the_leases_of_many_silent_agen
         await asyncio.sleep(19)
         await paused(api)  # waits for at most a minute
         assert await states(api) == ["up"] * 3
+
+
+def test_pods_survive_as_long_as_other_tasks_by_default() -> None:
+    assert AgentConfig().kubernetes_lease == MasterConfig().lease
+
+
+async def test_silent_agent_with_a_long_lease_of_its_own_gets_no_work_after_20_seconds(tmp_path: Path) -> None:
+    async with a_master(tmp_path, lease=20) as api:
+        async with an_agent(api, is_silent=True, lease_s=300, **CURRENT) as (silent, _):
+            run = await api.submit()
+            await silent.receive(wire.Assign)
+            await asyncio.sleep(25)
+            async with an_agent(api, **CURRENT) as (other, _):
+                assert (await other.receive(wire.Assign)).run_id == run["id"]
+        assert await states(api) == ["up"] * 2

@@ -23,7 +23,7 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from pistage import wire
-from pistage.core.attempt_events import Finished
+from pistage.core.attempt_events import Accepted, Finished
 
 HANDSHAKE_ROUND_TRIPS = 2  # for TCP and TLS 1.3, although the servers speak plain HTTP
 _HOP_HEADERS = ("connection", "expect", "keep-alive", "transfer-encoding")
@@ -84,16 +84,19 @@ class CountedNetwork:
     async def _forward_session(self, link: str, request: web.BaseRequest, url: URL) -> web.StreamResponse:
         headers = {name: value for name, value in _end_to_end(request.headers).items() if not name.startswith("Sec-")}
         near = web.WebSocketResponse()
+        acceptances: set[int] = set()  # the numbers of the session's reports that have an `Accepted` event
         async with self._client.ws_connect(url, headers=headers) as far, asyncio.TaskGroup() as group:
             await near.prepare(request)
-            group.create_task(self._relay(link, near, far))
-            group.create_task(self._relay(link, far, near))
+            group.create_task(self._relay(link, near, far, acceptances))
+            group.create_task(self._relay(link, far, near, acceptances))
         return near
 
-    async def _relay(self, link: str, source: _Socket, sink: _Socket) -> None:
+    async def _relay(self, link: str, source: _Socket, sink: _Socket, acceptances: set[int]) -> None:
         async for frame in source:
             message = wire.unpack_message(frame.data)
-            if _is_awaited(message):
+            if isinstance(message, wire.EventReport) and any(isinstance(one, Accepted) for one in message.events):
+                acceptances.add(message.number)
+            if _is_awaited(message, acceptances):
                 async with self._counted(link, f"session: {type(message).__name__}", 0.5):
                     pass
             try:
@@ -150,8 +153,10 @@ def _end_to_end(headers: Mapping[str, str]) -> CIMultiDict[str]:
     return CIMultiDict((name, value) for name, value in headers.items() if name.lower() not in _HOP_HEADERS)
 
 
-def _is_awaited(message: wire.ToMaster | wire.ToAgent) -> bool:
+def _is_awaited(message: wire.ToMaster | wire.ToAgent, acceptances: set[int]) -> bool:
     """Return whether a run waits for a session message. It does not wait for heartbeats, progress or cleanup."""
     if isinstance(message, wire.EventReport):
-        return any(isinstance(event, Finished) for event in message.events)
-    return not isinstance(message, wire.AgentHeartbeat | wire.HeartbeatAck | wire.Reported | wire.Release)
+        return any(isinstance(event, Accepted | Finished) for event in message.events)
+    if isinstance(message, wire.Reported):
+        return message.number in acceptances  # an attempt's first step waits for it
+    return not isinstance(message, wire.AgentHeartbeat | wire.HeartbeatAck | wire.Release)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 
@@ -69,7 +70,8 @@ class Sessions:
         self._lease_s = lease_s
         self._is_lease_default = is_lease_default
         self.opened_at = time.monotonic()  # when this master last became the leader
-        self._listening_since = self.opened_at  # the same, but also reset after this process was suspended
+        self._listening_since = self.opened_at  # the same, but later by the time that this process was suspended
+        self._awake_until = math.inf  # a later time is a suspension that `watch_the_clock` has not discounted yet
         self._sessions: dict[str, AgentSession] = {}
         self._last_heard: dict[str, float] = {}
         self._heartbeats = Heartbeats(replica)
@@ -132,17 +134,25 @@ class Sessions:
         self._last_heard.pop(agent_id, None)
 
     async def watch_the_clock(self) -> None:
-        """Renew all leases whenever this process was suspended (stopped or swapped out). Runs until cancelled.
+        """Keep suspensions of this process (stopped or swapped out) from counting as silence. Runs until cancelled.
 
-        Messages that arrived during the suspension have not been read yet, so agents only appear to be silent.
+        Messages that arrived during the suspension have not been read yet, so agents only appear to be silent. The
+        silence before it still counts, or a master that stalls once in every lease would never find an agent lost.
         """
         while True:
             due = time.monotonic() + _TICK_S
+            self._awake_until = due + _LATE_MAX_S
             await asyncio.sleep(_TICK_S)
             if (late_s := time.monotonic() - due) > _LATE_MAX_S:
                 level = logging.WARNING if late_s > self._lease_s / 10 else logging.INFO
-                log.log(level, "this master was suspended for %.1f s: every agent gets a new lease", late_s)
-                self._listening_since = time.monotonic()
+                log.log(level, "this master was suspended for %.1f s, which counts against no agent", late_s)
+                self._discount(_TICK_S + late_s)
+
+    def _discount(self, seconds: float) -> None:
+        now = time.monotonic()
+        self._listening_since = min(now, self._listening_since + seconds)
+        for agent_id, heard_at in self._last_heard.items():
+            self._last_heard[agent_id] = min(now, heard_at + seconds)
 
     async def answer_heartbeats(self) -> None:
         """Acknowledge heartbeats until cancelled. Run this while this master is the leader."""
@@ -191,9 +201,10 @@ class Sessions:
         """Return how many seconds an agent has been silent.
 
         The time counts from the agent's last message, or from when this master started listening to agents, whichever
-        is later.
+        is later. It excludes the time for which this process was suspended.
         """
-        return time.monotonic() - max(self._last_heard.get(agent_id, 0.0), self._listening_since)
+        heard_at = max(self._last_heard.get(agent_id, 0.0), self._listening_since)
+        return max(0.0, min(time.monotonic(), self._awake_until) - heard_at)
 
     def send(self, agent_id: str, message: wire.ToAgent) -> None:
         """Send a message to an agent, or drop the message if the agent is not connected.

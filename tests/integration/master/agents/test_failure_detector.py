@@ -23,6 +23,7 @@ from pistage.master.agents.failure_detector import patience_s
 from pistage.master.consensus.replica import Replica
 from tests.support.master.agents.states import states, until_lost
 from tests.support.master.fakes import Api, a_master, an_agent
+from tests.support.virtual_time import CLOCK
 
 CURRENT: dict[str, Any] = {"features": tuple(Feature)}
 SHORT = {"lease": 0.5, "heartbeat": 0.1}
@@ -191,3 +192,14 @@ async def test_silent_agent_with_a_long_lease_of_its_own_gets_no_work_after_20_s
             async with an_agent(api, **CURRENT) as (other, _):
                 assert (await other.receive(wire.Assign)).run_id == run["id"]
         assert await states(api) == ["up"] * 2
+
+
+async def test_suspensions_of_the_master_neither_count_as_silence_nor_restart_the_wait(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        async with an_agent(api), an_agent(api):
+            pass
+        for _ in range(4):
+            await asyncio.sleep(patience_s(20) / 5)
+            assert await states(api) == ["up"] * 2
+            CLOCK.jump(60)
+        assert await until_lost(api, 2) < patience_s(20) / 2

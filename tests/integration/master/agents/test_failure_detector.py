@@ -16,12 +16,14 @@ from typing import Any
 import pytest
 
 from pistage import wire
+from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core.commands import Accepted, SetAgentDrain, versions
 from pistage.core.features import Feature
 from pistage.master.agents.failure_detector import patience_s
 from pistage.master.consensus.replica import Replica
 from tests.support.master.agents.states import states, until_lost
 from tests.support.master.fakes import Api, a_master, an_agent
+from tests.support.virtual_time import CLOCK
 
 CURRENT: dict[str, Any] = {"features": tuple(Feature)}
 SHORT = {"lease": 0.5, "heartbeat": 0.1}
@@ -175,3 +177,29 @@ async def test_leader_suspects_itself_long_before_the_leases_of_many_silent_agen
         await asyncio.sleep(19)
         await paused(api)  # waits for at most a minute
         assert await states(api) == ["up"] * 3
+
+
+def test_pods_survive_as_long_as_other_tasks_by_default() -> None:
+    assert AgentConfig().kubernetes_lease == MasterConfig().lease
+
+
+async def test_silent_agent_with_a_long_lease_of_its_own_gets_no_work_after_20_seconds(tmp_path: Path) -> None:
+    async with a_master(tmp_path, lease=20) as api:
+        async with an_agent(api, is_silent=True, lease_s=300, **CURRENT) as (silent, _):
+            run = await api.submit()
+            await silent.receive(wire.Assign)
+            await asyncio.sleep(25)
+            async with an_agent(api, **CURRENT) as (other, _):
+                assert (await other.receive(wire.Assign)).run_id == run["id"]
+        assert await states(api) == ["up"] * 2
+
+
+async def test_suspensions_of_the_master_neither_count_as_silence_nor_restart_the_wait(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        async with an_agent(api), an_agent(api):
+            pass
+        for _ in range(4):
+            await asyncio.sleep(patience_s(20) / 5)
+            assert await states(api) == ["up"] * 2
+            CLOCK.jump(60)
+        assert await until_lost(api, 2) < patience_s(20) / 2

@@ -17,7 +17,7 @@ _WAIT_S = 300
 #: Routes that describe the running process instead of the history. Only their status is compared.
 _ABOUT_THE_PROCESS = {"/api/v1/cluster", "/api/v1/events", "/metrics", "/readyz"}
 #: Fields that change with time, or with every Raft entry.
-_VOLATILE = {"applied_index", "last_seen"}
+_VOLATILE = {"applied_index", "last_seen", "waits_until"}
 _UNSETTLED = """
 SELECT (SELECT COUNT(*) FROM delivery WHERE state = 'waiting')
   + (SELECT COUNT(*) FROM commit_status WHERE is_final = 0)

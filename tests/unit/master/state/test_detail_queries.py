@@ -35,7 +35,7 @@ EXEMPT = {
         reuse.patterns_of reuse.secrets scheduler.changes shell.open_steps shell.reachable_tasks shell.running_attempt
         task.due_to_resolve task.needed_by task.skipped_by_conditions task.running_with_async_steps
         attempt.is_unfinished task.due_unchanged task.due_to_split task.runs_due_to_split approval.demands secret.sealed
-        scheduler._task_queued placement._is_untied_sql
+        scheduler._task_queued placement._is_untied_sql agent.has_recallable_attempts
     """,
     "reads only runs that are not compacted yet": """
         history.runs_to_compact trace.attempts trace.events_after trace.first_unexported_end trace.last_event

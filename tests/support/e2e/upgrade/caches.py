@@ -6,6 +6,7 @@ from pathlib import Path
 from tests.support.e2e.upgrade.team import EARLY_AGENT, MAIN_AGENT, UpgradedTeam
 
 # Each run checks all that earlier runs have cached, adds files, and passes the result to the other agent.
+# It has no pipe and requires no artifact, because such tasks wait for an agent of 0.8.0.
 PIPELINE = """\
 name: Files
 retry: 0
@@ -13,11 +14,12 @@ tasks:
   fill:
     agent: pool={first}
     cache: {{paths: [deps], key: deps}}
-    artifacts: {{all: deps}}
+    artifacts: {{all: {{paths: deps, missing: ignore}}}}
     run: |
       if [ {number} -gt 0 ]; then grep -q ' deps/{last}-' deps/sums; sha256sum -c --quiet deps/sums; fi
       mkdir -p deps
-      seq {number}000000 {number}150000 | split -l 5000 - deps/{number}-
+      seq {number}000000 {number}150000 >numbers
+      split -l 5000 numbers deps/{number}-
       sha256sum deps/*-* >deps/sums
   check:
     agent: pool={second}

@@ -13,15 +13,15 @@ from tests.support.e2e.upgrade.team import REPOSITORY, UpgradedTeam
 
 KEY = "the-key-of-production"
 SUBJECT = f"project:default:repository:{REPOSITORY}:ref:refs/heads/main"
+# A task that requires an artifact, or that deploys with a tagged image, would wait for an agent of 0.8.0.
 PIPELINE = """\
 name: {environment}
 on: {{push: [main, 'release-*']}}
-image: none
 agent: pool=main
 retry: 0
 {top}
 tasks:
-  build: {{run: mkdir out && cp version out/, artifacts: {{site: out}}}}
+  build: {{run: mkdir out && cp version out/, artifacts: {{site: {{paths: out, missing: ignore}}}}}}
   ship:
     needs: build
     deploys: {environment}
@@ -38,7 +38,6 @@ tasks:
 GUARDED = "approve: {by: ops}\n    secrets: {KEY: deploy-key}\n    id_tokens: {IDENTITY: {audience: cloud}}"
 SUBMITTED = """\
 name: Manual
-image: none
 agent: pool=main
 tasks:
   ship: {deploys: sandbox, approve: {by: ops}, run: echo deployed}

@@ -16,7 +16,7 @@ with: {{mode: fast, note: NOTE}}
 tasks:
   test:
     reuse: {{paths: [src], parameters: [mode]}}
-    run: test "$(env | grep ^PISTAGE_PARAM_ | cut -d= -f2)" = fast
+    run: env >variables; test "$(grep ^PISTAGE_PARAM_ variables)" = PISTAGE_PARAM_MODE=fast
 """
 PACKAGES = f"""{HEAD}\
 tasks:
